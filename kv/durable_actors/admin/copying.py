@@ -10,7 +10,8 @@ and then takes these steps on the target:
 1. Write the guard key, which says that a copy is under way, and remove what an earlier copy has left.
 2. Write the source's keys under two new generations, in several commits. The target's actor keeps running on the old
    generations.
-3. Write a mark into the head key, and wait until the actor's lease has expired (commit/outside.py). Then make the
+3. Write a mark into the head key, which stops the actor's commits. Wait for the end of the actor's lease, the short
+   time in which the actor may answer reads without asking the store (commit/outside.py). Then make the
    switch: one commit writes a manifest that names the new generations, rewrites the head key as released, and replaces
    the messages that the target has sent to itself by the source's. The copy has now taken effect. A running actor's
    next comparison of the head key fails, and so the actor loads the copy.
@@ -183,6 +184,7 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
         )
     kept: Changes = {}
     for path, value in stored.items():
+        # `LARGE_CALLS` is a prefix inside `RESULTS`, but holds hashes of call ids (commit/large_calls.py).
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
         ttl_ms = left_ms.get(keys.data + path)
         if is_result and ttl_ms is None:  # the result has vanished
@@ -293,6 +295,7 @@ class _Copy(OutsideWriter):
         """Makes the commit of step 3. The transaction fails if the target's messages change between its scan and its
         commit, and is then repeated."""
         keys = self.keys
+        # A target without a head key gets none. Otherwise the released head takes the place of `MISSING`.
         changes = {keys.manifest: manifest.encode(), keys.head: MISSING} | self._released_head()
         changes |= {keys.own_messages + path: value for path, value in messages.items()}
         for attempts_left in reversed(range(SWITCH_ATTEMPTS)):
@@ -309,7 +312,8 @@ class _Copy(OutsideWriter):
         self.mark_change = {}
 
     def _released_head(self) -> Changes:
-        """Returns the write that releases the head key, if that key exists.
+        """Returns the write that *releases* the head key, if that key exists. The write removes any mark, and fails the
+        next commit of the actor's *instance*: the process that has loaded the state.
 
         The new value still names the actor's instance, so the instance loads again, and does not conclude that another
         instance has replaced it. But the value also has the word `RELEASED`, which no instance writes. Otherwise an

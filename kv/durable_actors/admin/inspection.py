@@ -53,6 +53,7 @@ def plain_attributes(
     names: Container[str] | None = None,
 ) -> dict[str, Any]:
     """Decodes the stored keys, by path, to what `read_durable` returns. `names`: returns only these attributes."""
+    # An entity may store several values in one compressed key, a *bundle*.
     loaded, tracker = _load(store, manifest, open_bundles(stored), allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
@@ -65,7 +66,8 @@ def plain_attributes(
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
-    """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's uncompressed bytes."""
+    """Like `read_durable`, but leaves tables and lists unread, and also returns each attribute's uncompressed size in
+    bytes, for the command line."""
     manifest, stored, _ = read_state(store, key)
     stored = open_bundles(stored)
     values, tracker = _load(store, manifest, stored, allows_pickle(store))

@@ -66,7 +66,8 @@ HEAD_SILENCE_S: Final = 3.0
 _AFTER_ENTITIES: Final = MANIFESTS + ENTITIES + chr(0x10FFFF)
 """A scan that starts after this key has passed the manifests of all entities."""
 _INDEX_KEYS: Final = (INDEX, ATTRIBUTES_BUNDLE)
-"""The keys that may have a state's index, which lists the names of its attributes."""
+"""The keys that may have a state's index, which lists the names of its attributes. The index has its own key, or shares
+a compressed key with small attributes (commit/bundles.py)."""
 
 _Status: TypeAlias = Literal["running", "restarting", "dead", "unknown"]
 
@@ -294,6 +295,7 @@ def _attribute_names(manifest: ActorManifest, prefix: str, found: Mapping[str, o
 
 def listed_collections(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedCollection]:
     """Yields the collections whose keys begin with the prefix. `until_s`: as for `listed_actors`."""
+    # A prefix such as "" or ".ent" matches all collections, and ".entities/ch" those whose names begin with "ch".
     if ENTITIES.startswith(checked_key(prefix)) or prefix.startswith(ENTITIES):
         for key, plan in store.scan(PLANS + prefix[len(ENTITIES) :], timeout_s=_left_s(until_s)).items():
             yield _read_collection(store, key.removeprefix(PLANS), CollectionPlan.decode(plan), until_s)

@@ -1,15 +1,17 @@
 """Removes a state's keys from any process, without the actor or its class.
 
-A running actor may answer reads from its memory for as long as its lease lasts. So a deletion takes these steps:
+For a short time after each commit or check of its head key, a running actor may answer reads from its memory. That time
+is its *lease*. No read may show the state after its deletion, so a deletion takes these steps:
 
-1. Write a mark into the head key, and wait until the actor's lease has expired (commit/outside.py). An in-memory store
-   has no leases, and skips this step.
+1. Write a mark into the head key, so that the actor can neither commit nor renew its lease, and wait until the lease
+   has expired (commit/outside.py). An in-memory store has no leases, and skips this step.
 2. In one commit, remove the manifest, the head key, and as many messages and data keys as fit. The state is now
    deleted, and no commit that was built on it can apply. If the state is small, nothing is left, even if the deleting
    process is killed.
 3. Remove the remaining keys in further commits.
 
-The deletion of an entity adds to step 2 (entities/deletion.py).
+`delete_actor_state` takes all three steps for a durable actor. For an entity, entities/deletion.py makes the commit of
+step 2, and adds the ids of the entity's recent calls to it.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class StateRemoval:
         # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
         # (copying.py).
         self.first: Final = first_batch | {keys.manifest: MISSING, keys.head: MISSING, keys.guard: MISSING}
-        """The changes of step 2."""
+        """The changes of step 2. The caller commits them, and then calls `finish`."""
 
     def finish(self, removed: Mapping[str, int]) -> None:
         """Takes step 3. `removed`: the `versions` of step 2's commit, in which a key that did not exist has 0."""
@@ -81,7 +83,7 @@ class StateRemoval:
         return in_steps((name, MISSING) for name in chain(received, own))
 
     def _log_lost(self, removed: Mapping[str, int]) -> None:
-        """Logs the messages of other senders that a commit has removed. Their arguments may be secret."""
+        """Logs the messages of other senders that a commit has removed. Omits the arguments, which may be secret."""
         for name, version in removed.items():
             if not version or name not in self._received:
                 continue

@@ -96,7 +96,7 @@ def list_messages(store: Client, key: str | None = None, *, with_arguments: bool
 
 
 def scan_messages(store: Client, key: str | None, *, timeout_s: float) -> Iterator[DurableMessage]:
-    """Yields what `list_messages` returns, by target. `timeout_s`: for each page."""
+    """Like `list_messages`, but yields the messages as they are read, by target. `timeout_s`: for each page."""
     return (row.message for row in _scan(store, key, with_arguments=False, timeout_s=timeout_s))
 
 
@@ -156,6 +156,8 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
     def changes(key: str, stored: StoredMessage) -> Changes:
         if not stored.attempts:
             raise InvalidArgument(f"the message {message_id!r:.80} has not run yet, so it cannot be repeated: wait")
+        # The new value has no delay and no attempts. The key says whether a message is failed, so a failed message
+        # needs a new key to wait again.
         fresh = StoredMessage(0, stored.method, stored.data, stored.sender, time_of_day_ms(store), stored.timer)
         new_key = new_message_key(target, is_own=stored.sender is None) if is_failed_message(key) else key
         return _without_one(key, stored) | {new_key: fresh.encode()}

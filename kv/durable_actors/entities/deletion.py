@@ -8,14 +8,17 @@ their retries.
 The ids are complete only if no call commits between their reading and that commit. There are three ways to ensure that:
 
     the deletion                    what stops other commits meanwhile
-    from outside                    a mark in the head key (commit/outside.py), so a busy entity cannot starve it
+    from outside                    a mark in the head key, which fails the entity's commits (commit/outside.py)
     from outside, if unchanged      nothing: the commit compares the head key, and a changed entity is kept
     by the entity itself            the deletion is the object's own last commit
 
-A *page* is one key with up to `IDS_AT_ONCE` hashes. Full pages are written before that commit. That is harmless if the
-deletion then fails, because a retry looks for its record first, and at the pages only if there is none.
+The first row is `sessions.delete("ann")`, which must succeed however busy Ann is. The second row is `prune`, or a
+`delete` with `unchanged_s`. In the third row, Ann's own method calls `delete`.
 
-The entity is never loaded, so one that cannot load, or that kills its host, can be deleted too.
+A *page* is one key with up to `IDS_AT_ONCE` hashes. Full pages are written before the deleting commit. That is harmless
+if the deletion then fails, because a retry looks for its record first, and at the pages only if there is none.
+
+A deletion from outside never loads the entity, so it also works if the entity cannot load, or kills its host.
 """
 
 from __future__ import annotations
@@ -53,7 +56,10 @@ IDS_AT_ONCE: Final = 4000
 
 def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -> int:
     """Does to the store what `Entities.delete` describes. Returns the store's version at the deletion, or 0 if there
-    was no state, or the state was kept."""
+    was no state, or the state was kept.
+
+    `unchanged_s`: with None, the entity is deleted in any case. With a number, the entity is kept if it has changed
+    within that many seconds, or has a message of another sender."""
     keys = ActorKeys(key)
     if_unused = unchanged_s is not None
     checked_head = None
@@ -79,7 +85,8 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
 
 
 def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_unused: bool) -> dict[str, int]:
-    """Returns the versions of the commit that deletes the state. Raises `Conflict`."""
+    """Writes the pages, and then the commit that deletes the state. Returns that commit's version for each key, which
+    is 0 for a key that did not exist. Raises `Conflict`."""
 
     def send(changes: Changes) -> dict[str, int]:
         # A sender does not write its target's head key, so the commit itself has to look for messages.
@@ -93,15 +100,18 @@ def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_u
     writer.versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
     manifest = None if writer.manifest is None else writer.manifest.value
     ids = _recorded_ids(store, writer.keys, manifest)
-    # Each page renews the mark, or a start would take it for abandoned.
+    # Each page rewrites the mark. An activation overwrites a mark that stays unchanged, assuming that its writer died.
     remaining_ids = _write_pages(ids, writer.keys, lambda page: send(page | writer.mark_change))
     last_page = _page_of(remaining_ids, writer.keys) if remaining_ids else {}
     return send(removal.first | last_page)
 
 
 def delete_from_within(current: CurrentInstance, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
-    """Writes an object's last commit, which deletes its state: a `StateCheckpoint.delete_state`. The object's messages
-    to others are sent, and those to itself are not."""
+    """Writes the last commit of an entity that deletes itself. The committer runs this in place of its usual write
+    (entities/host/entity_object.py).
+
+    `items`: the commit's messages and queue items. The entity's messages to itself are dropped, and the rest is sent.
+    `endings`: by call id, the results or exceptions that the commit would have recorded."""
     store = current.store
     keys = current.keys
     removal = StateRemoval(store, current.key, keeps_received=True)

@@ -20,11 +20,12 @@ class CallEnvelope(NamedTuple):
     entity_id: str
     method: str
     sent_s: float
-    """When the caller has sent the call, in seconds since 1970 (entities/host/expiring_calls.py)."""
+    """When the caller has sent the call, in seconds since 1970. The time shows the host whether the record of an
+    earlier attempt may have expired (entities/host/expiring_calls.py)."""
     earlier: EarlierCalls = EarlierCalls()
     """This caller's other unfinished calls of this entity, which have to end first (order.py)."""
     call_id: str | None = None
-    """Set if the call is forwarded. Otherwise the id is that of Ray's task."""
+    """Set by a host that forwards the call, so that the call keeps its id. None: the id is that of Ray's task."""
     callers: tuple[str, ...] = ()
     """The ids of the entities' calls that have led to this call, as in `EntityCall.callers`."""
     rows: Sequence[PackedRow] = ()

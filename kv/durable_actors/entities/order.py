@@ -5,14 +5,16 @@ them, however they end. Suppose that call 2 is cancelled. Call 3 still waits for
 
 To bound that list, the caller replaces `FOLD_AT` references by that of a *fold*: an empty task of the host, which waits
 for those references, and for the previous fold. A fold that fails says nothing about its calls, so the calls that wait
-for it raise without running.
+for it raise without running. For example, while no call finishes, call 4 names the calls 1 to 3, call 5 names only the
+fold of the calls 1 to 4, and call 6 names that fold and call 5.
 
 A fold serves every later call of the process, so no task may own it. `ray.cancel` also cancels what the cancelled task
 has submitted, as when a client of Ray Serve hangs up. So a thread that runs no task submits the folds.
 
 The same references count a caller's unfinished calls for `max_pending_calls`, also for an async class.
 
-In the code, a *line* is the list of one caller's calls of one entity.
+In the code, a *line* is the list of one caller's calls of one entity. The caller's route (routes.py) keeps its lines in
+an `OpenCalls`. Only `EarlierCalls.wait` runs in the host.
 """
 
 from __future__ import annotations
@@ -34,11 +36,13 @@ from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 
 FOLD_AT: Final = 4
 SUBMIT_S: Final = 1.0
-"""Seconds after which a call does without a new fold. The submitting thread may need a lock that the caller holds."""
+"""The longest wait for the thread that submits a fold, which may need a lock that the caller holds. After this time,
+the call is sent with its references unfolded."""
 SWEEP_S: Final = 10.0
-"""Seconds after which a call looks for the finished calls of all entities. A reference keeps its result in memory."""
+"""Seconds after which the next call *sweeps*: it forgets each line whose calls have all ended. Otherwise the references
+of an entity that is never called again would keep their results in memory."""
 SWEEP_LINES: Final = 64
-"""A call also does so once the lines have doubled, and grown by this many."""
+"""A call also sweeps once there are twice as many lines as after the last sweep, plus this many."""
 
 CallReference: TypeAlias = Any
 """The `ObjectRef` of a host's call, or with a store in memory its `LocalAnswer`."""
@@ -63,6 +67,7 @@ class EarlierCalls(NamedTuple):
             return
         for ending in await asyncio.gather(*self.references, return_exceptions=True):
             # The death of the caller fails all its references at once, which would release its calls in any order.
+            # An error that is also a `RayTaskError` was only raised inside the earlier call, which has thus ended.
             if isinstance(ending, OwnerDiedError) and not isinstance(ending, RayTaskError):
                 raise _out_of_order() from ending
 
@@ -161,7 +166,7 @@ class OpenCalls:
     def _sweep(self) -> None:
         """Forgets the lines whose calls have all ended."""
         calls = {key: [*line.folded, *line.recent] for key, line in self._lines.items()}
-        # A set, because `ray.wait` rejects a repeated reference, and a piece of a map is in several lines.
+        # A set, because `ray.wait` rejects a repeated reference, and one Ray call of a map is in several lines.
         unfinished = self._unfinished(set(chain.from_iterable(calls.values())))
         self._lines = {key: line for key, line in self._lines.items() if not unfinished.isdisjoint(calls[key])}
         self._sweep_at_count = 2 * len(self._lines) + SWEEP_LINES

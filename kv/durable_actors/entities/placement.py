@@ -3,11 +3,11 @@
 For example, a cluster has a head without CPUs, two workers with a member of the store each, and a spot GPU worker.
 
     `ray_actor_options`     where the hosts run
-    none                    round-robin on the two workers, which the members keep up anyway
+    none                    round-robin on the two workers, which have to keep running for the members anyway
     {"num_gpus": 1}         wherever Ray finds or launches a GPU
 
-The first rule is only a preference, so Ray can restart a host elsewhere if its node dies. entities/host/relocator.py
-brings it back.
+The first row is only a preference, so Ray can restart a host elsewhere if its node dies. entities/host/relocator.py
+later moves the host back to a member's node.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raft_actors.network.head import ask_head
 from raft_actors.network.names import server_name
 
 ACTOR_OPTIONS: Final = ("num_cpus", "num_gpus", "memory", "resources", "label_selector", "runtime_env")
-"""What `ray_actor_options` may have. The hosts' other options make them survive (entities/caller/ray_route.py)."""
+"""What `ray_actor_options` may have. Other options, such as `max_restarts`, are fixed (caller/ray_route.py)."""
 _RESOURCE_OF_OPTION: Final = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}
 
 
@@ -77,8 +77,8 @@ def waits_for_process(actor: Any) -> bool:
 def placed_options(store: str, name: str, options: Mapping[str, Any], count: int) -> list[dict[str, Any]]:
     """Returns the user's options for each host of the collection `name`, completed by its placement."""
     nodes = preferred_nodes(store, options)
-    # Ray places an actor without resources at random (findings/ray-soft-affinity-needs-a-resource.sh). Every node has
-    # this resource, and unlike memory, no other program can use it up.
+    # Ray places an actor without resources at random (findings/ray-soft-affinity-needs-a-resource.sh). So each host
+    # asks for a little of an *implicit* resource: every node has it, and unlike memory, no other program can use it up.
     resource = ray_internals.implicit_resource("raft_actors_hosts")
     if resource is not None:
         options = {**options, "resources": {resource: PIN_AMOUNT, **options.get("resources", {})}}

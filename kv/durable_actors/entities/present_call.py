@@ -2,6 +2,10 @@
 
 A host sets `PRESENT_CALL`. If the entity's method calls another entity, the handle reads `PRESENT_CALL` too, to tell
 the other host which calls have led to this one.
+
+A deployment needs that chain of *callers*. Suppose that Ann's async call in a replaced host awaits Bob, who calls Ann
+back. If the callback waited for Ann to move to her new host, neither call could end. The chain shows the replaced host
+that it has to run the callback itself (entities/host/activations.py).
 """
 
 from __future__ import annotations
@@ -41,12 +45,15 @@ class EntityCall:
     callers: tuple[str, ...] = ()
     """The ids of the entities' calls that have led to this call, the nearest last."""
     message: DueMessage | None = None
+    """The message that is being delivered. None: this is an ordinary call."""
     on_active: Callable[[], object] = _do_nothing
-    """Called, in any thread, when the entity is active and the call is about to run."""
+    """Called, in any thread, when the entity is active and the call is about to run. A host lets messages activate only
+    a few entities at a time, and uses this callback to admit the next message."""
     has_begun: bool = False
     """Whether the user's method has begun."""
     result: SeparateResult | None = None
-    """Set when the call has its answer, if that answer is stored under keys of its own."""
+    """Set when the call has its answer, if that answer is stored under keys of its own. The host may then delete those
+    keys before they expire (entities/host/answered_results.py)."""
 
 
 NO_CALL: Final = EntityCall("")
@@ -54,6 +61,7 @@ NO_CALL: Final = EntityCall("")
 PRESENT_CALL: Final[ContextVar[EntityCall | None]] = ContextVar("entity call", default=None)
 """None: the running code is no part of a host."""
 IS_HOST_PROCESS: Final = threading.Event()
+"""Set by a host's Ray actor when it starts. A test's hosts in memory share the test's process, and do not set it."""
 CALLERS_MAX: Final = 16
 
 
@@ -67,5 +75,6 @@ def present_callers() -> tuple[str, ...]:
 
 
 def is_in_a_host() -> bool:
-    """A thread that an entity has started may lack the context, so a host's own process says so too."""
+    """Whether the running code is part of a host, where `kv.entities` must not start further hosts. `PRESENT_CALL`
+    alone would miss a thread that an entity has started, which may lack the context."""
     return IS_HOST_PROCESS.is_set() or PRESENT_CALL.get() is not None

@@ -11,6 +11,10 @@ to start or end hosts.
 A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe, because a
 replaced host forwards its calls. The plan is still read every few seconds, because that host's node may be about to
 stop, which would cut a forwarded stream.
+
+In this file, a *generation* is one set of hosts, named by a random string, and `version` is always the store's version
+of the plan's key. A new generation comes from a user's *deployment* with `kv.entities`, or from a *relocation*, in
+which host 0 deploys its own class again to move the hosts to other nodes (entities/host/relocator.py).
 """
 
 from __future__ import annotations
@@ -92,7 +96,8 @@ class CollectionRoute(ABC):
         """When the last read of the plan began, whether or not it succeeded."""
         self._unchecked_until_s = -math.inf
         self.gives_way_until_s = -math.inf
-        """In a host's own route: until when a user's deployment counts as under way."""
+        """In a host's own route: until when a user's deployment counts as under way. The host advances this time at
+        each heartbeat of the deploying process (`HostActor.note_deployment`)."""
         self._lock = threading.RLock()
         self._open_calls = OpenCalls(self._unfinished)
         """This process's unfinished calls of each entity, by which the calls are kept in order (order.py)."""
@@ -198,7 +203,8 @@ class CollectionRoute(ABC):
         return time.monotonic() < self.gives_way_until_s
 
     def _is_start_wanted(self, version: int) -> bool:
-        """Whether the plan's key still has this version, or cannot be read, and no user's deployment is under way."""
+        """Whether to keep waiting for new hosts. False if another process has written the plan since `version`, or if
+        this is a relocation and a user's deployment is under way. An outage of the store does not end the wait."""
         if self.is_giving_way():
             return False
         with contextlib.suppress(*OUTAGES):
@@ -279,7 +285,7 @@ class CollectionRoute(ABC):
     # -- the hosts ----------------------------------------------------------------------------------------------------
 
     def has_hosts(self, generation: tuple[str, int]) -> bool:
-        """Whether any host is running. `generation`: as in `CollectionPlan.generations`."""
+        """Whether any host is running. `generation`: the generation's name, and its number of hosts."""
         return any(self.find(host) is not None for host in hosts_in(generation))
 
     def deploy(
@@ -292,7 +298,8 @@ class CollectionRoute(ABC):
         check: Callable[[], object] = lambda: None,
     ) -> bool:
         """Starts a new generation of hosts, and then writes its plan in place of `old`. Returns False, and ends those
-        hosts, if the plan's key no longer has this `version`. Raises `DurableActorError`.
+        hosts, if the plan's key no longer has this `version`, a new host has ended, or a relocation gives way to a
+        user's deployment. Raises `DurableActorError`.
 
         `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
         old_generations = () if old is None else old.generations
@@ -322,8 +329,8 @@ class CollectionRoute(ABC):
         return False
 
     def start_hosts(self, plan: CollectionPlan, spec: HostSpec, version: int, until_s: float) -> bool:
-        """Starts the plan's missing hosts, and waits for them while the plan's key has this `version`. Returns whether
-        any has started. Raises `DurableActorError`."""
+        """Starts the plan's missing hosts, and waits for them while the plan's key has this `version`. Returns False
+        if no host was missing, or if the wait was abandoned (`_is_start_wanted`). Raises `DurableActorError`."""
         missing = [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]
         if not missing:
             return False
@@ -332,12 +339,12 @@ class CollectionRoute(ABC):
         return has_started
 
     def announce(self, plan: CollectionPlan) -> None:
-        """Lets the hosts follow the plan from now on. Otherwise each would notice it within a second."""
+        """Tells the old and the new hosts to read the plan now. Otherwise each would notice it within a second."""
         with contextlib.suppress(HeadUnreachable):
             self.notify(hosts_in(*plan.generations), "refresh")
 
     def end_hosts(self, hosts: Iterable[HostId]) -> None:
-        """Ends these hosts at once, without their hooks."""
+        """Ends these hosts at once, without running their entities' `__ray_shutdown__` hooks."""
         for handle in self._running(hosts):
             self._kill(handle)
 
@@ -395,7 +402,8 @@ class CollectionRoute(ABC):
         """Returns the hosts that run or wait for a node, whether or not a plan names them. Raises `HeadUnreachable`."""
 
     def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
-        """During the block, tells these hosts that a deployment is under way."""
+        """During the block, keeps telling these hosts that a deployment is under way. A new host that no plan names
+        ends when the heartbeats stop, as after this process is killed. Hosts in memory need no heartbeats."""
         return contextlib.nullcontext()
 
     @abstractmethod
@@ -415,7 +423,8 @@ class CollectionRoute(ABC):
 
 def calling_entity() -> str | None:
     """Returns the key of the entity whose code is running, if any. Its calls are ordered apart from those of the other
-    entities in this process. Otherwise its call could wait for another entity's call, which in turn waits for it."""
+    entities in this process, as if each entity were a Ray actor. With one order for the whole host, Ann's call could be
+    made to wait for a call of her neighbour Bob, which in turn waits for Ann's call."""
     caller = live_object_of(running_object())
     if caller is not None and caller.current.key.startswith(ENTITIES):
         return caller.current.key

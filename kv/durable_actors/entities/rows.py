@@ -1,5 +1,7 @@
 """Describes the rows of `Entities.map` on their way to a host, and their outcomes on the way back.
 
+A *row* is one invocation of the method: `accounts.map("credit", ["ann", "bob"], [5, 7])` has two rows.
+
 Thousands of rows share one Ray call. If Ray pickled them together, one result that cannot be pickled would fail them
 all. So each value is *packed* by itself, which also tells its size.
 """
@@ -37,6 +39,8 @@ PackedRow: TypeAlias = list[PackedValue]
 
 
 class RowFailure(NamedTuple):
+    """The outcome of a row that has an exception in place of a result."""
+
     status: RowStatus
     error: PackedValue
     traceback: str = ""
@@ -93,6 +97,7 @@ def cannot_travel(cause: Exception, value: object = None) -> DurableActorError:
 
 
 def _left_to_ray(position: int) -> object:
+    """Stands in a pickle for the object `PickledValue.left_to_ray[position]`."""
     raise AssertionError("only a name: `_RowUnpickler` replaces this function")
 
 

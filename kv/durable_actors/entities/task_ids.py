@@ -1,6 +1,7 @@
 """Says in which form, and for how long, an entity's records and its deletion remember the id of a Ray task.
 
-A record has only a *short id*: "#" and the hash of the task id, in hex. A deletion keeps the same hash as bytes.
+Ray retries a call under the same task id, so the id shows whether the call has already taken effect. To save space, a
+record has only a *short id*: "#" and the hash of the task id, in hex. A deletion keeps that hash as bytes.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Final
 from raft_actors.kv.durable_actors.commit.large_calls import hash_of
 
 RECORD_TTL_S: Final = 600.0
+"""Seconds for which the store keeps an id. entities/host/expiring_calls.py rejects a retry that comes too late."""
 _SHORT: Final = "#"
 """Begins a short id. Neither a task id nor the id of a `kv.once` call begins with it."""
 
@@ -24,5 +26,5 @@ def short_id(task_id: str) -> str:
 
 
 def task_hash(task_id: str) -> bytes:
-    """Returns `hash_of` the whole id, even if `task_id` is short."""
+    """Returns the bytes that a deletion keeps. A task id and its short id give equal bytes."""
     return bytes.fromhex(short_id(task_id).removeprefix(_SHORT))

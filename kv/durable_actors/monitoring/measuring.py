@@ -5,6 +5,7 @@ events, such as `body_ended` (`CallEvents`). `CallMeasurement` turns the events 
 `ActorMeter` hands to each `ActorObserver` (metrics.py, recording.py). Without an observer nothing is measured. No
 commit and no answer depends on a measurement.
 
+A *recorded run* is the set of tables that a store writes for later analysis, if it was started with `record_dir`.
 A *dirty check* pickles the actor's state to find the changes. A *checkpoint* holds such changes until their commit.
 """
 
@@ -78,6 +79,7 @@ class CallMeasurement(CallEvents):
     """One call, from its arrival in the actor's process to its answer. It is in exactly one phase at a time."""
 
     outcome: CallOutcome = "failed"
+    """Provisional until `answered`. For example, `body_ended` sets "returned" even if the body has raised."""
     error: str | None = None
     """The class name of the call's exception."""
     call_id: str | None = None
@@ -269,7 +271,8 @@ class ActorMeter:
             _observe(observer.committed, commit)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
-        # Skip a number. Calls of a discarded object may carry it, and must not seem to belong to a later commit.
+        # Skip a number. Suppose that a call has noted checkpoint 7, and its object is discarded before that checkpoint
+        # is made. If the new object used 7, the call would seem to belong to the new object's commit.
         self.next_checkpoint += 1
         for observer in self.observers:
             _observe(observer.loaded, took_s, is_first)

@@ -91,7 +91,7 @@ class ActorMetrics:
         """Counts nothing: a process in a crash loop does not live until the next export."""
 
     def export(self, unsaved_age_s: float) -> None:
-        """Hands the numbers to Ray. Only one thread calls this."""
+        """Hands the sums to Ray, and sets the gauge `UNSAVED_AGE`. Only one thread calls this."""
         samples = list(self._take_growth())
         samples.append((UNSAVED_AGE, (), unsaved_age_s))
         for name, label_values, value in samples:

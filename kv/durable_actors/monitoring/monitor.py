@@ -48,7 +48,7 @@ class ActorMonitor:
     def __init__(
         self, settings: DurableSettings, process: Process, class_name: str, key: str | None, meter: ActorMeter
     ) -> None:
-        """`key`: None stands for `Process.default_key`."""
+        """`key`: the key of the actor's state, or None to ask `Process.default_key` for it."""
         self._key = key
         self._report: StartReport | None = None
         self._settings = settings
@@ -90,7 +90,7 @@ class ActorMonitor:
         if self._is_on:
             earlier = self._live
             self._live = live
-            advice.HAS_NEWS.set()
+            advice.HAS_NEWS.set()  # wakes `_keep_notes`
             if self._report is not None and self._report.failure is not None:  # that failure is over
                 self._report = self._report._replace(failure=None)
                 _in_thread("report", self._repeat_report)

@@ -25,7 +25,8 @@ UNSAVED_KEPT: Final = 200
 
 
 class NotesWriter:
-    """Writes the notes of one process when they have changed. One thread uses it, without the actor's mutex."""
+    """Writes the notes of one process when they have changed. One thread of monitor.py calls `update`, after a new
+    warning and every few seconds, without the actor's mutex."""
 
     def __init__(self, transient: Collection[str]) -> None:
         self._transient = transient

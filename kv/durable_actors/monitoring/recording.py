@@ -41,10 +41,11 @@ class ActorRecording:
         self._process = process
         self._numbers = itertools.count(1)
         self._open: dict[CallMeasurement, int] = {}
-        """When each call began that has no row yet."""
+        """The start time, in nanoseconds, of each open call that has no row yet."""
         self._is_restart = process.is_restarted()
         self._waits_left = WAITS_MAX
         self._methods_called: set[str] = set()
+        """After a restart: the methods whose first call `call_began` has already treated as a retry."""
         self._started_ns = recorder.now_ns()
         self._record_start()
 

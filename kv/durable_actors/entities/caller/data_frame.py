@@ -100,7 +100,8 @@ def read_frame(
 
 
 def _warn_of_unmigrated(store: Client, name: str, versions: pd.Series[int]) -> None:
-    """`versions`: by id. Even if all rows have one version, the deployed class may have a higher one."""
+    """Warns if a row was saved by a lower version of the class than another row's, or than the deployed version.
+    `versions`: by the entity's id."""
     newest = max(versions, default=0)
     with contextlib.suppress(ValueUnreadable):  # entities that were copied into a store have no plan there
         newest = max(newest, CollectionPlan.decode(store.get(PLANS + name, None)).version)
@@ -144,7 +145,7 @@ def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterato
         unanswered = []
         for entity, found in zip(asked, read_ranges(store, ranges), strict=True):
             # An entity without an answer is too large, or those before it have filled the query. So it is asked for
-            # again, until it is the first.
+            # again. If it gets no answer even as the query's first entity, it is too large, and is read alone.
             if found is None and entity is not asked[0]:
                 unanswered.append(entity)
             else:

@@ -2,6 +2,9 @@
 
 A deployment first starts the new hosts, and then writes the plan, on the condition that the plan is unchanged. So a
 class that cannot be imported replaces nothing, and of two simultaneous deployments one wins.
+
+To *attach* is to use the running hosts as they are, which is the default. A caller that attaches may be warned that the
+hosts keep their code. If some hosts were killed, and the caller has the deployed class, it starts those again.
 """
 
 from __future__ import annotations
@@ -150,8 +153,9 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
         if old is not None:
             if old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
                 raise route.other_release()
-            # A deployment gives way to another one that was faster, but not to a relocation, which only moves the old
-            # class to other nodes (entities/host/relocator.py).
+            # `replace=True` replaces only the deployment that this call has found first. If another `kv.entities` has
+            # written its plan since, this call attaches to those hosts. A relocation (entities/host/relocator.py) only
+            # moves the old class to other nodes, and keeps `deployment`, so its hosts are still replaced.
             is_replaceable = replaces and first is not None and old.deployment == first.deployment
             if not is_replaceable and route.has_hosts((old.generation, old.hosts)):
                 _warn_of_kept_code(route.name, spec.cls, plan, old)
@@ -160,7 +164,7 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
                     if has_started:
                         route.announce(old)
                 return
-        # The running hosts continue to migrate while the new ones start, so the check runs twice.
+        # The running hosts may migrate more entities while the new hosts start, so `deploy` repeats the check.
         check = partial(_require_no_newer_state, route, plan, old)
         check()
         if route.deploy(plan, spec, old, version, until_s, check):
@@ -192,7 +196,8 @@ def _warn_of_kept_code(name: str, cls: type, wanted: CollectionPlan, running: Co
     """Logs at most one line for a caller that attaches to running hosts.
 
     Equal plans do not prove equal code: the plan's hash leaves out global variables and helper functions. So a driver
-    is told in any case, once for each class object. Tasks and replicas attach all the time, and deploy nothing."""
+    is told in any case, once for each class object. Ray tasks and Serve replicas attach all the time, so they are told
+    only if the plans differ."""
     known = _KNOWN_DEPLOYMENTS.setdefault(cls, {})
     is_news = known.get(name) != running.deployment and not ray_internals.is_worker_process()
     known[name] = running.deployment

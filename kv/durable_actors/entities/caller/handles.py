@@ -126,8 +126,8 @@ def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: floa
             return False
         return live.delete_at_end_of_call(if_unchanged=unchanged_s is not None)
     version = blocking(lambda: delete_from_outside(store, key, unchanged_s=unchanged_s))
-    # Even an entity without a state may be barred for killing its host (entities/host/suspects.py), and a deletion
-    # lifts the bar.
+    # `version` is 0 if no state was deleted. An unconditional deletion tells the hosts even then: a host rejects the
+    # calls of an entity that keeps killing it (entities/host/suspects.py), and a deletion lifts that ban.
     if version or unchanged_s is None:
         with contextlib.suppress(RaftActorsError):  # a host that is not told finds out at the entity's next commit
             _notify_of_deletion(route_to(store.group, name), entity_id, version)
@@ -135,6 +135,7 @@ def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: floa
 
 
 def _notify_of_deletion(route: CollectionRoute, entity_id: str, version: int) -> None:
+    """Tells the entity's present and replaced hosts to drop it. `version`: the store's version at the deletion."""
     plan, _ = blocking(route.read_plan)
     if plan is None or plan.protocol != PROTOCOL:  # Ray may be unable to pass arguments to another release's host
         return
@@ -170,6 +171,7 @@ class Entities(CollectionHandle):
     """The name of the collection."""
 
     def __setstate__(self, state: dict[str, str]) -> None:
+        # This pickle has a fixed name of a store. A state that is being loaded has to know that (store_handles.py).
         vars(self).update(state)
         note_old_handle(self)
 

@@ -2,7 +2,7 @@
 
 `MemoryActor` does what Ray does for an actor: it runs the host on an event loop in a thread, and gives the open calls
 to a new host after a restart. Without Ray there are no `ObjectRef`s, so `.remote()` returns a `LocalAnswer`, and for a
-generator a `LocalStream`.
+generator a `LocalStream`. `MemoryRoute` starts and finds the `MemoryActor`s, for `kv.entities` and the handles.
 """
 
 from __future__ import annotations
@@ -137,7 +137,8 @@ class MemoryHost(Host):
         await self._activations.deactivations.wait_for_all()
 
     def _present_task(self) -> tuple[str, bool]:
-        # A first attempt needs no check for lost records. So a test may advance its clock while calls are on their way.
+        # A host rejects an old call whose record may have expired, unless the call is known to be no retry. Here that
+        # is always known, so a test may advance its clock while calls are on their way.
         return _PRESENT_TASK.get()
 
     async def _find(self, host: HostId) -> MemoryActor | None:
@@ -188,6 +189,7 @@ class _MemoryTask:
     answer: Future[Any] = field(default_factory=Future)
     stream: LocalStream | None = None
     attempt: Future[Any] | None = None
+    """The call's run in the present host. A restart replaces it, whereas the caller keeps waiting for `answer`."""
 
 
 class MemoryActor:
@@ -293,9 +295,11 @@ class MemoryActor:
     # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
 
     def next_event_ms(self) -> None:
-        """A call finds out by itself whether its entity's time is over, so the clock need not stop."""
+        """Names no time at which the clock has to stop: a call checks by itself whether its entity's `idle_s` is
+        over."""
 
     def settle(self, until_s: float) -> int:
+        """Called after a step of the clock. Waits for `MemoryHost.evict`, and reports no work done."""
         wait([self._submit("evict").future()], SETTLE_S)
         return 0
 

@@ -1,7 +1,9 @@
 """Sends the rows of one `Entities.map` to the hosts, and notes what becomes of each row.
 
-A *piece* is one Ray call. It has an envelope for each of several entities, with the next rows of that entity. The host
-runs each envelope as one durable call (entities/host/row_group.py).
+A *row* is one invocation of the method: an entity's id and its arguments. In this file, a *piece* is one Ray call,
+which is *open* until its answer arrives. A piece has an envelope for each of several entities, with the next rows of
+that entity. The host runs each envelope as one durable call, and may stop after its first rows
+(entities/host/row_group.py).
 
 One rule keeps the order: an entity is in at most one open piece. Suppose that Ann has the rows 0, 4 and 7, and the host
 answers 0 and 4. Only that answer makes row 7 *ready* for a later piece.
@@ -91,10 +93,11 @@ class MapSender:
         self._next_row = array("q", [_NO_ROW]) * len(ids)
         """For each row, the position of the same entity's next row."""
         self._ready: list[deque[int]] = []
-        """For each host, the next row of each entity that is in no open piece."""
+        """For each host, the position of the next row of each entity that is in no open piece."""
         self._rows_max: dict[str, int] = {}
-        """For a ready entity that has had an answer: twice as many rows as that answer had. A host runs only a few slow
-        rows at once. More would travel in vain, and a timeout or a deletion would make them all unknown."""
+        """By id: the most rows of the entity's next envelope. If the host has run only 3 of 256 slow rows, the next
+        envelope gets twice that, 6. More would travel in vain, and a timeout or a deletion would make them all
+        unknown."""
         self._open: dict[Future[Any], _Piece] = {}
         self._ended = queue.SimpleQueue[Future[Any] | None]()
         """The keys of `_open` that are done. None stands for a `stop`."""
@@ -191,7 +194,7 @@ class MapSender:
             try:
                 rows[position] = [pack(column[position]) for column in self._columns]
             except Exception as cause:  # the value's own methods may raise anything
-                if rows:  # the row gets its error only once, when it is the entity's next
+                if rows:  # the earlier rows may be sent again, and this row would then be rejected twice
                     break
                 self._reject_row(position, cause)
             else:

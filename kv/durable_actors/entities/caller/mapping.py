@@ -74,7 +74,7 @@ class MapCall:
             raise self._error(Timeout, f"has not ended within {timeout_s:g} s") from None
         except BaseException as interruption:  # such as Ctrl-C, or a cancellation
             sender.stop()
-            # Our own errors pickle only their details.
+            # Give the exception `statuses` and `results`. In our own errors, only `details` survives pickling.
             attributes = interruption.details if isinstance(interruption, RaftActorsError) else vars(interruption)
             attributes.update(statuses=sender.statuses, results=sender.results)
             if self._may_have_effect():
@@ -130,7 +130,8 @@ class MapCall:
 
 
 def _blocked_id(route: CollectionRoute) -> str | None:
-    """Returns the id of the sync entity whose method makes this map, if the entity belongs to the mapped collection."""
+    """Returns the id of the sync entity whose method makes this map, if the entity belongs to the mapped collection.
+    That entity holds its mutex until the map ends, so a row for it could never run."""
     caller = live_object_of(running_object())
     if caller is None or caller.is_async or not caller.scheduler.holds_mutex():
         return None

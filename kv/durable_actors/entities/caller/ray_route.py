@@ -137,7 +137,7 @@ class RayRoute(CollectionRoute):
 
     def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[HostHandle]:
         # A host that relocates its collection (entities/host/relocator.py) passes on the pickle from which it was
-        # started, because the globals of a script's class have changed in that host.
+        # started. A new pickle of a script's class would include its global variables, as that host has changed them.
         if not isinstance(spec.cls, bytes):
             spec = spec._replace(cls=pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
@@ -164,7 +164,8 @@ class RayRoute(CollectionRoute):
             row = ray_internals.find_actor_row(handle)
             if row is not None:
                 held.update(row.resources)
-        # Even if no resource is scarce, the free amounts may be split across nodes.
+        # Stopping the old hosts can help if they hold each scarce resource, and something that the new hosts need. That
+        # is so even if no resource is scarce, because the free amounts may be split across nodes.
         would_stop_help = held.issuperset(scarce) and not held.isdisjoint(required_resources(spec.actor_options))
         if would_stop_help:
             advice += (
