@@ -51,7 +51,8 @@ class LoggedText(NamedTuple):
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
 LOGGED: Final[dict[str, LoggedText]] = {}
-"""This process's warnings, and its latest event of each kind, by a hash of the kind."""
+"""This process's warnings, and its latest event of each kind, by a hash of the kind. An event's kind is its message
+before formatting. A warning's kind also includes its subject."""
 HAS_NEWS: Final = threading.Event()
 """Wakes the thread that stores `LOGGED`."""
 

@@ -4,6 +4,7 @@ This runs in the creator's process. It supplies Ray's options for restarts and r
 arguments alive (kept_arguments.py), and sends raft-actors along with the class (package_files.py).
 
 `adapt_factory` makes `Actor.remote(...)` run `_create`. `hook_default_retries` chooses each call's number of retries.
+wrapping/wrappers.py calls both while the decorators `@kv.durable` and `@ray.remote` build their classes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def adapt_factory(factory_class: Any) -> None:
     The factory is the object that `ray.remote(UserClass)` returns. Ray makes its class, `factory_class`, a subclass of
     the user's class. So the factory has the user's methods, but none of the attributes that those methods need. Ray
     pickles the factory for each task that refers to it, which must not run the user's `__getstate__` or `__setstate__`.
-    The same goes for `bool` and `repr`."""
+    Nor must `bool(factory)` and `repr(factory)` run the user's methods."""
     ray_internals.wrap_creation(factory_class, _create)
     # Pickle the factory as a plain object: an empty object of its class, which then gets the `__dict__`.
     factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
@@ -57,6 +58,7 @@ def hook_default_retries(cls: type) -> None:
 
 
 def _checked_with_installer(cls: type) -> object:
+    """Returns what Ray pickles in place of the class. Raises `ConfigError` if the class cannot be pickled."""
     class_pickle.pickled_class(cls)  # only for its errors, which name a cure where Ray's do not
     return package_files.with_installer(cls)
 

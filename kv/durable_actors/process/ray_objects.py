@@ -91,8 +91,8 @@ class KnownActor(NamedTuple):
     """The facts about an actor that never change."""
 
     name: tuple[str, str | None] | None
-    """The name, and the namespace unless that is the job's anonymous one, which no later job has. None: the actor has
-    no name."""
+    """The pair (name, namespace), or None if the actor has no name. The namespace is None if it is the random one that
+    Ray gives a job without a namespace, because no later job has that namespace."""
     is_owned: bool
     """Whether the durable actor that asks has created that actor, in this or an earlier process, so that the actor ends
     with that process."""

@@ -48,7 +48,7 @@ def holder_classes() -> tuple[type, ...]:
 
 
 def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
-    """Returns pandas' own reduction of a block or index, with the list for its tracker added to the state.
+    """Returns pandas' own `__reduce__` result for a block or index, with the list for its tracker added to the state.
 
     `groups`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled instead
     of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""

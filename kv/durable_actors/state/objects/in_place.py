@@ -27,7 +27,8 @@ _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()), threading.Cond
 
 
 def _by_name(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the attributes that are loaded in place, and the locks of the conditions among them."""
+    """Returns the attributes that are loaded in place: the locks, conditions, events and queues of threads. The lock
+    inside a condition "ready" is listed too, as "ready.lock"."""
     found = {}
     inner_locks = {}
     for name, value in attributes.items():
@@ -120,6 +121,8 @@ class InPlaceLoad:
             with _conditions(original)[0]:  # acquires the original's one lock
                 added = _added_items(_contents(original), self._initial[name])
                 if isinstance(original, queue.Queue):
+                    # An item is in progress from its `get` until its `task_done`. `wake` decides about those of the
+                    # earlier process. Those of this process stay unfinished, because their `task_done` is yet to come.
                     self._abandoned.append((original, cpython.items_in_progress(loaded)))
                     loaded.unfinished_tasks += max(0, cpython.items_in_progress(original))
                     cpython.put_beyond_maxsize(loaded, added)

@@ -65,7 +65,8 @@ class _WatchedTask:
         """Whether the user's code has called `cancel` while the task was unfinished."""
         self._was_cancelled_before_restart = False
         self._seen_requests: set[tuple[int, int]] = set()
-        """The requests that other tasks have passed on: each such task's `id()`, and its count of requests."""
+        """The cancellations that came from a task which awaits this one (`_note_passed_on_requests`): that task's
+        `id()`, and its `cancelling()` count at the time."""
         task.cancel = self._cancel  # type: ignore[method-assign]
 
     @property
@@ -129,7 +130,8 @@ class InitTasks:
                 places.setdefault(place, []).append(watched[id(task)])
 
     def with_cancellations(self, saved: dict[str, object]) -> dict[str, object]:
-        """Returns the attributes to save, with the pseudo-attribute if it would list any place."""
+        """Returns the attributes to save, with the pseudo-attribute if it would list any place. Each dirty check
+        calls this (commit/live.py)."""
         cancelled = []
         for name, places in self._places.items():
             if name not in saved:
@@ -144,7 +146,9 @@ class InitTasks:
 
     def restore_cancellations(self, saved: Container[str], cancelled: str) -> None:
         """Cancels the tasks that an earlier process has cancelled, and logs what happens to each task whose attribute
-        is among the `saved` ones. `cancelled`: the stored value of the pseudo-attribute."""
+        is among the `saved` ones. `cancelled`: the stored value of the pseudo-attribute.
+
+        A start calls this when it installs the saved attributes (start/installing.py)."""
         listed = set(cancelled.split("\n"))
         for name, places in self._places.items():
             if name not in saved:

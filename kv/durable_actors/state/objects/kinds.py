@@ -47,7 +47,7 @@ class TypeKind(Enum):
     TABLE = auto()
     """A `kv.Table`, or a `kv.List`, which keeps its items in one."""
     PRIMITIVE = auto()
-    """A lock, an event, a semaphore or a queue (primitives.py)."""
+    """A lock, a condition or a semaphore, or an event or a queue of asyncio (primitives.py)."""
     THREAD_SIGNAL = auto()
     """An event or a queue for threads. It consists of primitives and plain values (in_place.py)."""
     ARRAY = auto()

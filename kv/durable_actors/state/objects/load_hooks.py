@@ -2,9 +2,11 @@
 
 For example, a set calls `__hash__` on each item that it loads. Suppose that a user's graph node hashes its `name`,
 and keeps its neighbours in a set. The nodes load well until a call links two of them to each other: one node is then
-hashed before it has its `name`. This file calls a method that a load runs a hook. Others are `__setstate__` and
-`__new__`. Whenever a pickle with hooks changes, a trial load checks that it still loads (pickling.py). A hook may also
-change what was loaded (state/changes/entries.py).
+hashed before it has its `name`.
+
+A *hook* is a method that a load runs, such as `__hash__`, `__setstate__` or `__new__`. Whenever a pickle with hooks
+changes, a trial load checks that it still loads (pickling.py). state/changes/entries.py asks about hooks too, because a
+hook may change what was loaded.
 
 The hooks of enums and of a few libraries do not count. They are known to work, and a trial load takes as long as a
 dirty check.
@@ -88,7 +90,7 @@ def _hashed_objects(pickler: Pickler, skipped: Iterable[object]) -> list[object]
 def _items_of_tuples(values: list[object]) -> list[object]:
     items: list[object] = []
     for value in _without_plain_data(values):
-        if issubclass(type(value), tuple):  # `isinstance` would use a placeholder (trials.py)
+        if issubclass(type(value), tuple):  # `isinstance` would raise for a `TrialPlaceholder` (trials.py)
             items.extend(cast("tuple[object, ...]", value))
     return items
 

@@ -10,6 +10,8 @@ There are two ways in. `dump` and `load` handle several values with one pickler,
 `decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
 that is not built-in data. `_reduce` finds the dump in progress in `_WRITING`, and passes new classes to
 `_reduce_first`. Both return a reduction, as `__reduce__` does, or `NotImplemented` for the ordinary rules.
+
+A class is *ordinary* if `_reduce_first` has no case of its own for it. Only ordinary classes cause trials.
 """
 
 from __future__ import annotations
@@ -134,8 +136,8 @@ class _Writing:
     in_place: InPlaceReducer | None = None
     """Is created at the first lock, event or queue in the attributes."""
     reducers: dict[type, pickles.Reducer] = field(default_factory=dict)
-    """The functions for the classes whose objects may share memory, or are watched. The first object of each class adds
-    its entry."""
+    """By class, the function that `_reduce` calls for every object, because the objects may share memory (views.py), or
+    belong in `watched`. The first object of each class adds its entry."""
     watched: Watched = field(default_factory=list)
     """The objects with a `__getstate__` of their own (state/warnings/removed_attributes.py)."""
 
@@ -170,7 +172,8 @@ class StateCodec:
         self._hides_actor = False
         """Whether this codec comes from `for_trials`."""
         self.has_nested_tables = False
-        """Whether the entry of a table has ever held another table."""
+        """Whether the entry of a table has ever held another table. If so, state/changes/entries.py looks for such an
+        entry to warn of, and state/changes/tracker.py takes no shortcut in a dirty check."""
         encode = partial(StateCodec.encode, weakref.proxy(self))  # `self.encode` would make a reference cycle
         self.references: Final = SavedReferences(None if actor is None else type(actor).__name__, timeout_s, encode)
         self._tasks = ended.TaskReducer(encode)
@@ -189,8 +192,10 @@ class StateCodec:
         return self._actor()
 
     def for_trials(self) -> StateCodec:
-        """Returns a codec for values that will be dropped. All its loads get a placeholder for the durable object, even
-        the later load of a table's entry. Unlike a load with `is_trial`, they get real handles and references."""
+        """Returns a codec for values that will be dropped, as when a start tests whether a stored state fits the class.
+
+        All its loads get a placeholder for the durable object, even the later load of a table's entry. Unlike a load
+        with `is_trial`, they get real handles and references."""
         codec = StateCodec(
             self.actor, allow_pickle=self.allow_pickle, timeout_s=self._timeout_s, own_store=self.own_store
         )
@@ -204,7 +209,8 @@ class StateCodec:
 
     @property
     def class_count(self) -> int:
-        """How many classes have had a trial, up to about `CLASSES_MAX`."""
+        """How many classes have had a trial, up to about `CLASSES_MAX`. When this number grows,
+        state/warnings/losses.py checks whether the state would come back changed."""
         return len(self._tried_classes)
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -341,9 +347,12 @@ class StateCodec:
         return None
 
     def _reduce_store_handle(self, handle: StoreHandle) -> Any:
-        """Saves a client or a collection as store_handles.py describes."""
+        """Saves a client or a collection of entities. A handle of the object's own store is saved without the store's
+        name, so that it follows the state into a restored store (store_handles.py)."""
         if self.own_store is None or self.own_store.has_warned_of(handle):
-            return NotImplemented  # an old handle stays one, so that the next process warns too
+            # A load warns of a handle that a release up to 2.1 has saved with another store's name. Such a handle keeps
+            # its old form, so that the next process warns too.
+            return NotImplemented
         # A class's definition is cached for all stores, and a handle in it is a global variable of the program.
         moves_with_state = self.own_store.owns(handle) and not pickles.IN_DEFINITION.get()
         if isinstance(handle, CollectionHandle):
@@ -386,7 +395,9 @@ class StateCodec:
     @contextlib.contextmanager
     def sharing(self, objects: Iterable[Any]) -> Iterator[None]:
         """Inside the block, pickling and loading a value copies everything except these objects, which the copy shares
-        with the value. Such a pickle holds their ids, and must not be stored."""
+        with the value. Such a pickle holds their ids, and must not be stored.
+
+        start/installing.py uses this to copy attributes that hold, for example, a running thread."""
         self._not_copied = {id(obj): obj for obj in objects}
         token = _SHARED.set(self._not_copied)
         try:
@@ -413,7 +424,7 @@ class StateCodec:
 
         `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries. `changed`: the
         positions of the values that have changed."""
-        if pickled.classes <= self._plain_classes:
+        if pickled.classes <= self._plain_classes:  # all have passed a trial, and load without the user's code
             return
         untried = pickled.classes - self._loadable_classes
         if not untried:
@@ -423,6 +434,7 @@ class StateCodec:
         if len(self._tried_classes) < CLASSES_MAX:
             self._tried_classes |= untried
         if any(map(has_finalizer, pickled.classes)):
+            # Dropping the trial's copy would run its `__del__`, so try a pickle with placeholders for such objects.
             pickled = self.dump(objects, None if is_whole else any_table_number, has_placeholders=True)
         self._try_load(pickled)
         self._loadable_classes |= {cls for cls in untried if not is_always_tried(cls)}
@@ -492,8 +504,13 @@ class StateCodec:
         initial_memo: Callable[[], list[Any]] = list,
     ) -> pickles.Outdated:
         """The reverse of `dump`: puts the values of `count` pickles into `loaded`, and returns why they should be
-        written again, if so. `table_of`: returns the table with a number. `pickles.load_each` explains `find`,
-        `is_trial` and `initial_memo`. Raises whatever the objects' own methods raise."""
+        written again, if so. Raises whatever the objects' own methods raise.
+
+        `table_of`: returns the table with a number.
+        `find`: turns a module and a name in the pickle into a class or function, instead of a plain import.
+        `is_trial`: the load only checks that a new process could load the data.
+        `in_place`: loads the queues, events and locks of threads into those that `__init__` has made (in_place.py).
+        `initial_memo`: returns the containers that stand for the `initial_memo` of `dump`."""
         resolve = None if in_place is None else in_place.resolve
         if find is None and not self.allow_pickle:
             find = find_only_tables
@@ -568,11 +585,11 @@ def _reduce_ordinary(obj: object, writing: _Writing, *, has_users_rule: bool) ->
     """Reduces the first object of an ordinary class, and notes how `_reduce` should treat the class's other objects."""
     cls: type = type(obj)
     writing.classes.add(cls)
-    reduce_sharing = None
+    reduce_shared_memory = None
     if writing.is_state and not has_users_rule:
-        reduce_sharing = _sharing_reducer(cls)
-    if reduce_sharing is not None:
-        writing.reducers[cls] = partial(reduce_sharing, writing.pickled.views)
+        reduce_shared_memory = _shared_memory_reducer(cls)
+    if reduce_shared_memory is not None:
+        writing.reducers[cls] = partial(reduce_shared_memory, writing.pickled.views)
     elif is_watched(cls):
         writing.reducers[cls] = partial(watch, writing.watched)
     else:
@@ -581,7 +598,7 @@ def _reduce_ordinary(obj: object, writing: _Writing, *, has_users_rule: bool) ->
 
 
 @lru_cache(CLASSES_MAX)
-def _sharing_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
+def _shared_memory_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
     """Returns the reducer for a class whose objects may share memory, other than `numpy.ndarray` itself."""
     if issubclass(cls, frames.holder_classes()):
         return lambda views, holder: frames.reduce_holder(views.groups, views.copies, holder)
@@ -606,12 +623,14 @@ def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: st
 
 
 def _load_old_client(*pickled: Any) -> Client:
+    """Loads a client in the form of releases up to 2.1, which always saved the store's name (store_handles.py)."""
     client = unpickle_client(*pickled)
     note_old_handle(client)
     return client
 
 
 def _shared_object(key: int) -> Any:
+    """Loads an object that was pickled as its id, inside a `StateCodec.sharing` block."""
     if LOAD_CONTEXT.get().is_trial:
         return TrialPlaceholder()  # the shared object is a part of the living one
     return _SHARED.get()[key]

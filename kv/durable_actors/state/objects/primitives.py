@@ -5,12 +5,27 @@ free while a call or task that is still open holds it. But if a call ends withou
 is saved as acquired, because the class presumably releases it in a later call. An asyncio lock counts as a semaphore
 with one permit.
 
-For example, a semaphore has 3 permits, and a call acquires one and awaits. Dirty checks save 3 free permits while that
-call is open. If the call returns without a release, the next dirty check saves 2.
+A semaphore does not record who holds its permits. So each dirty check works that out, with three counts:
+
+- *available*: the permits that the live semaphore could give out now.
+- *balance*: the available permits, plus those held by `with` blocks, which show on the stacks of suspended coroutines.
+  So only an explicit `acquire()` or `release()` moves the balance. If the balance has dropped since the last dirty
+  check, the call that has run in between (the author) is *charged* with the difference.
+- *saved*: the balance, plus the permits that are charged to calls which are still open. A restart has this many free.
+
+For example, with a semaphore of 3 permits:
+
+                                             available   balance   charged   saved
+    call A awaits inside `async with`            2          3         -        3
+    call B runs `acquire()`, and awaits          1          2        B: 1      3
+    A leaves its block                           2          2        B: 1      3
+    B returns without a `release()`              2          2         -        2
 
 The locks of `threading` are always saved as free. A `threading.Event` and a `queue.Queue` need no rule of their own,
 because they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python
 does not show the `with` blocks of a running function.
+
+The file's second duty is to notice a held `threading` lock, which could cause a deadlock (`has_met_held_lock`).
 """
 
 from __future__ import annotations
@@ -41,7 +56,7 @@ def is_held(value: Any) -> bool:
 
 
 class Author(Protocol):
-    """The code that has made a change: a call, or the actor's background work."""
+    """The code that has made a change: a call, or the actor's background work, which always counts as open."""
 
     @property
     def is_open(self) -> bool: ...
@@ -54,10 +69,10 @@ class Author(Protocol):
 class _Permits:
     """What is known about the permits of one lock or semaphore."""
 
-    free: int
-    """The free permits at the last dirty check, including those that `with` blocks held."""
-    acquired: Counter[Author] = field(default_factory=Counter)
-    """How many permits each open author has taken with `acquire()`, and not released."""
+    last_balance: int
+    """The balance at the last dirty check, with which the next one compares."""
+    charged: Counter[Author] = field(default_factory=Counter)
+    """How many permits each open author has taken with `acquire()`, and has not released itself."""
 
 
 class PrimitiveReducer:
@@ -71,7 +86,8 @@ class PrimitiveReducer:
         has_threads: Callable[[], bool] = lambda: False,
     ) -> None:
         """`coroutines` returns the coroutines of the actor's calls and tasks. `author` returns who has run since the
-        last dirty check. `has_threads` returns whether the actor has threads of its own."""
+        last dirty check, or None if no call is to be charged, as during a start. `has_threads` returns whether the
+        actor has threads of its own."""
         self._coroutines = coroutines
         self._author = author
         self._has_threads = has_threads
@@ -79,7 +95,11 @@ class PrimitiveReducer:
         self._in_blocks: Counter[int] | None = None
         """The open `with` blocks, by the id of their primitive. None until this dirty check needs them."""
         self.has_met_held_lock = False
-        """Whether this dirty check has met a `threading` lock or permit that an open call may hold."""
+        """Whether the latest dirty check has pickled a `threading` lock or semaphore that an open call may hold.
+
+        This does not affect what is saved. calls/progress.py asks, through `LiveObject.has_held_lock`, before a sync
+        method lets other calls run, as at a `yield`. If a lock is held, the method keeps the actor's mutex. Otherwise
+        another call could take the mutex, block on the lock, and never give the mutex back."""
 
     def detach(self) -> None:
         """Drops the functions that refer to a discarded object, which has no further dirty check."""
@@ -92,15 +112,16 @@ class PrimitiveReducer:
         self._in_blocks = None
 
     def follows(self, primitive: object) -> bool:
-        """Whether this reducer counts the primitive's permits, and so has a weak reference to it."""
+        """Whether this reducer counts the primitive's permits, and so has a weak reference to it.
+        state/changes/entries.py asks, so as not to mistake that reference for one of the user's."""
         return primitive in self._permits
 
     def followed(self) -> list[Any]:
-        """Returns the locks and semaphores that dirty checks have met."""
+        """Returns the asyncio locks and the semaphores that dirty checks have met, for messages/lock_waits.py."""
         return list(self._permits)
 
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
-        """Returns a reduction that builds the primitive as a restart should find it."""
+        """Returns a reduction (as `__reduce__` does) that builds the primitive as a restart should find it."""
         cls = type(primitive)
         if is_held(primitive):
             self.has_met_held_lock = True
@@ -110,32 +131,38 @@ class PrimitiveReducer:
         base = next(ancestor for ancestor in cls.__mro__ if ancestor in cpython.WAITER_ATTRIBUTES)
         state = {name: value for name, value in vars(primitive).items() if name not in cpython.WAITER_ATTRIBUTES[base]}
         if base is asyncio.Lock:
-            is_free = not primitive.locked() or self._held_in_blocks(primitive) > 0
-            free = 1 if is_free else 0
-            state[cpython.LOCKED_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=1) == 0
+            balance = 1 if not primitive.locked() or self._held_in_blocks(primitive) > 0 else 0
+            saved = self._permits_to_save(primitive, balance, initial_balance=1)
+            state[cpython.LOCKED_ATTRIBUTE] = saved == 0
         elif base is asyncio.Semaphore:
-            # Permits that a release has given to waiters which have not woken yet.
+            # A release gives its permit straight to a waiter. Until that waiter wakes, the permit stays in the balance.
             handed_over = cpython.permits_handed_over(primitive)
-            free = state[cpython.PERMITS_ATTRIBUTE] + handed_over + self._held_in_blocks(primitive)
-            state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
+            available = state[cpython.PERMITS_ATTRIBUTE]
+            balance = available + handed_over + self._held_in_blocks(primitive)
+            state[cpython.PERMITS_ATTRIBUTE] = self._permits_to_save(primitive, balance, initial_balance=balance)
         elif base is threading.Semaphore:
-            free = state[cpython.PERMITS_ATTRIBUTE] + self._held_in_blocks(primitive)
-            self._allow_for_threads(primitive, free)
-            state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
-            # If more permits are saved as free than are free now, an open call or task holds the difference.
-            if state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]:
+            available = state[cpython.PERMITS_ATTRIBUTE]
+            balance = available + self._held_in_blocks(primitive)
+            self._ignore_drop_by_threads(primitive, balance)
+            saved = self._permits_to_save(primitive, balance, initial_balance=balance)
+            state[cpython.PERMITS_ATTRIBUTE] = saved
+            # If more permits are saved than are available now, an open call or task holds the difference.
+            if saved > vars(primitive)[cpython.PERMITS_ATTRIBUTE]:
                 self.has_met_held_lock = True
         arguments = (cls, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (cls, base)
         return new_primitive, arguments, state
 
-    def _allow_for_threads(self, semaphore: threading.Semaphore, free: int) -> None:
-        """If a thread may have taken the missing permits, lowers the last dirty check's count to `free`. Then
-        `_free_after_a_crash` sees no drop, and the permits are saved as acquired."""
+    def _ignore_drop_by_threads(self, semaphore: threading.Semaphore, balance: int) -> None:
+        """Keeps the author from being charged with permits that a thread may have taken.
+
+        For example, a worker thread takes a permit while call A runs, and the balance drops from 3 to 2. The drop does
+        not show who has caused it, so `_permits_to_save` would charge A. Lowering `last_balance` to 2 first hides the
+        drop, and the permit is saved as acquired. A rise is not hidden, so a release still reduces A's charge."""
         author = self._author()
         is_in_a_call = author is not None and not author.is_background
         permits = self._permits.get(semaphore)
         if permits is not None and (self._has_threads() or not is_in_a_call):
-            permits.free = min(permits.free, free)
+            permits.last_balance = min(permits.last_balance, balance)
 
     def _held_in_blocks(self, primitive: object) -> int:
         """Returns how many open `with` blocks of the actor's coroutines are on this primitive."""
@@ -143,19 +170,18 @@ class PrimitiveReducer:
             self._in_blocks = cpython.count_with_blocks(self._coroutines())
         return self._in_blocks[id(primitive)]
 
-    def _free_after_a_crash(self, primitive: object, free: int, *, at_first: int) -> int:
-        """Returns the number of permits to save as free: `free`, and those that open calls have taken with `acquire()`.
+    def _permits_to_save(self, primitive: object, balance: int, *, initial_balance: int) -> int:
+        """Charges the author with a drop of the balance, or reduces its charge after a rise. Returns the count *saved*
+        of the table at the head of this file.
 
-        If `free` has changed since the last dirty check, this dirty check's author has taken or released the
-        difference. For example, `free` drops from 3 to 2 while call A runs, so A has one permit. The result is 2 + 1 as
-        long as A is open, and 2 once A has ended.
-
-        `at_first`: stands for the last dirty check's count if the primitive is new."""
-        permits = self._permits.setdefault(primitive, _Permits(at_first))
+        `initial_balance`: the balance to compare with if no dirty check has met the primitive before. A lock begins
+        with 1, so a call that creates and acquires a lock is charged. A semaphore does not record how many permits it
+        began with, so its present balance is passed, and the author is not charged."""
+        permits = self._permits.setdefault(primitive, _Permits(initial_balance))
         author = self._author()
         if author is not None:
-            permits.acquired[author] += permits.free - free
-        permits.free = free
-        still_held = {holder: count for holder, count in permits.acquired.items() if count > 0 and holder.is_open}
-        permits.acquired = Counter(still_held)
-        return free + permits.acquired.total()
+            permits.charged[author] += permits.last_balance - balance
+        permits.last_balance = balance
+        still_held = {holder: count for holder, count in permits.charged.items() if count > 0 and holder.is_open}
+        permits.charged = Counter(still_held)
+        return balance + permits.charged.total()

@@ -8,9 +8,9 @@ A ready value that is slow to arrive from another node stays pending, and so los
 cannot be pickled is saved as lost permanently, with a warning.
 
 A `SavedReference` holds its `ObjectRef`, and so keeps Ray from freeing the value. Therefore this file's long-lived
-collections are weak. Only the last dirty check keeps a `SavedReference` alive: pickling adds each one to `met`, and the
-tracker keeps that list until it pickles the same attributes or table entry again. So Ray can free the value as soon as
-the state has dropped the reference.
+collections are weak. Only the last dirty check keeps a `SavedReference` alive: pickling adds each one to the list
+`SavedReferences.met`, and the change tracker (state/changes/) keeps those until it pickles the same attributes or table
+entry again. So Ray can free the value as soon as the state has dropped the reference.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class SavedReference:
     outcome: ReferenceOutcome | None = None
     """None: the reference is pending."""
     transfer: Future[Any] | None = None
-    """Set if Ray has reported the value as ready and not delivered it in time, as when the value's node has died. Only
-    its end matters: until then, no poll waits for this reference again."""
+    """A fetch in the background. Set if Ray has reported the value as ready and not delivered it in time, as when the
+    value's node has died. The future's result is never read: polls merely skip this reference until it is done."""
     is_unsaved: bool = False
     """Whether the store may have the reference as lost: from its first pickle as pending, until the timer that saves
     background work has seen its outcome committed (commit/live.py)."""
@@ -93,16 +93,21 @@ class SavedReferences:
         return load_outcome, (saved.token, *saved.outcome)
 
     def poll(self, *, everywhere: bool) -> bool:
-        """Fetches the pending references that are ready, and returns whether there were any. `everywhere`: poll all
-        pending references of the state, and not only those that this dirty check has pickled or loaded (`met`)."""
+        """Fetches the pending references that are ready, and returns whether there were any. commit/live.py calls this
+        after a dirty check, and runs a second dirty check if there were.
+
+        `everywhere`: poll all pending references of the state, as the timer that saves background work does. Otherwise
+        only those that this dirty check has pickled or loaded (`met`) are polled."""
         candidates = set(self.pending if everywhere else self.met)
         pending = [saved for saved in candidates if not saved.outcome]
         self._fetch_ready(pending, LATE_TRANSFER_S)
         return any(saved.outcome for saved in pending)
 
     def unsaved(self) -> list[SavedReference]:
-        """Returns the references that a load might find as lost. Any thread may ask, because `valuerefs` makes a
-        copy."""
+        """Returns the references that a load might find as lost. While there are any, the timer that saves background
+        work keeps running. An entity's host asks too, before the entity moves to another host.
+
+        Any thread may ask, because `valuerefs` makes a copy."""
         known = [weak() for weak in self._by_id.valuerefs()]
         return [saved for saved in known if saved is not None and saved.is_unsaved]
 

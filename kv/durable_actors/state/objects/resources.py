@@ -10,7 +10,7 @@ The table of types (kinds.py) says which classes are resources. A child actor, w
 name, is a resource too, because Ray ends it with this actor's process. The handle of any other actor is saved as that
 actor's name or id.
 
-The file has four parts:
+The file has four duties:
 
 - `ResourceAttributes` leaves the resources of `__init__` out of the saved attributes.
 - `reduce_handle`, `reduce_group` and `rejection` tell pickling.py how to save a handle or a placement group, and which
@@ -89,15 +89,15 @@ class ResourceAttributes:
         """The keys that `__init__` has put into each dict of threads or tasks."""
         self._with_threads: set[str] = set()
         """The attributes with a thread of `__init__`, other than a timer."""
-        self._pools: set[str] = set()
+        self._with_children: set[str] = set()
         """The attributes with child actors."""
         for name, value in resources.items():
             for member in _members(value):
                 if kind_of(member) is TypeKind.THREAD and not can_be_cancelled(member):
                     self._with_threads.add(name)
                 if _is_child(member):
-                    self._pools.add(name)
-        for name in sorted(self._pools):
+                    self._with_children.add(name)
+        for name in sorted(self._with_children):
             warn_once(
                 "%s holds child actors, which end with this actor's process, so after a crash the attribute "
                 "returns to what __init__ makes: if the children have state, make them durable too, each with its "
@@ -109,8 +109,8 @@ class ResourceAttributes:
         """Whether the attribute, with its present value, is left out of the state, so that a restart keeps what its own
         `__init__` makes. That holds while the attribute has only resources. It also holds for a container of child
         actors from which methods have taken every child: saved as empty, it would hide the restart's new children."""
-        is_empty_pool = name in self._pools and not _members(value)
-        return name in self.names and (is_empty_pool or holds_only_resources(value))
+        has_no_child_left = name in self._with_children and not _members(value)
+        return name in self.names and (has_no_child_left or holds_only_resources(value))
 
     def leave_out(self, attributes: dict[str, Any]) -> None:
         """Removes from `attributes` each of `names` that is not to be saved."""
@@ -165,7 +165,10 @@ def reduce_group(group: Any) -> Any:
 def revive(saved: Any, created: Any) -> Any:
     """Returns an attribute's saved value, with the live handle or placement group of `__init__` in place of a dead one.
     `created` is the attribute's value after `__init__`. In a list, tuple or dict, the replacement is the item of
-    `created` with the same index or key. Raises `HeadUnreachable`."""
+    `created` with the same index or key. Raises `HeadUnreachable`.
+
+    Only a new actor's first load does this, and no restart (start/installing.py). For example, a second job continues
+    from the first job's state, whose `self.worker` has died, and passes a new worker to `__init__`."""
 
     def choose(old: Any, new: Any) -> Any:
         return new if _is_alive(new) and _is_alive(old) is False else old

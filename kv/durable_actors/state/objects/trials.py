@@ -8,7 +8,8 @@ makes a copy, and runs the copy's code. So a `TrialPlaceholder` takes the place 
 - An object that fails to load because it has used a placeholder. That object counts as loadable, and the trial
   continues with the other objects.
 
-`kv.send` and `kv.cancel_timer` find the durable object without a reference, so they call `require_no_trial`.
+A copy's `__setstate__` could also call `kv.send` or `kv.cancel_timer`. These find the durable object without a
+reference, so no placeholder would stop them. Therefore they call `require_no_trial`.
 """
 
 from __future__ import annotations

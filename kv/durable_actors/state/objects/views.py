@@ -13,6 +13,9 @@ For example, `self.weights = self.parameters[:10]` must still follow `self.param
   them (`root` in the code).
 
 This file imports NumPy only for a `memoryview` that Python alone cannot build.
+
+pickling.py calls the `reduce_` functions. Each returns a *reduction*, as `__reduce__` does, or `NotImplemented` to
+leave the object to its own pickle.
 """
 
 from __future__ import annotations
@@ -90,11 +93,11 @@ class ViewReducer:
     """Reduces the arrays and buffers of one pickler."""
 
     saves_bases: bool
-    """Whether a writable view is saved with its base."""
+    """Whether a writable view is saved with its base: True in the attributes, and False in a table's entry."""
     roots: Roots = field(default_factory=dict)
-    """The result of an earlier pickler's `find_roots`, or empty."""
+    """Empty in a value's first pickle. If the value is pickled again, the result of the first one's `find_roots`."""
     loose: list[Any] = field(default_factory=list)
-    """Grows by each loose object."""
+    """The loose objects that the pickler has met. If there are any, pickling.py calls `find_roots` after the dump."""
     groups: dict[int, list[Any]] = field(default_factory=dict)
     """Which blocks and indexes of pandas share their arrays (frames.py)."""
     copies: dict[int, Any] = field(default_factory=dict)

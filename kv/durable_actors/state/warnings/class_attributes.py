@@ -29,7 +29,7 @@ class ClassContainers:
         }
 
     def warn_of_changes(self) -> None:
-        """Warns once of each container whose summary has changed."""
+        """Warns once of each container whose summary has changed. commit/live.py calls this after a dirty check."""
         if not self._watched:
             return
         changed = [name for name, (container, summary) in self._watched.items() if _summary(container) != summary]

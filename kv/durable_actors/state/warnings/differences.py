@@ -43,7 +43,8 @@ class Difference(NamedTuple):
     how: str
     """Continues a sentence that begins with the path. It quotes no value, because a value may be a secret."""
     cause: type | None
-    """The nearest class on the path that has pickle methods of its own, or the class of a copied global object."""
+    """The class to blame: the nearest one on the path that has pickle methods of its own, or None if there is none.
+    losses.py also makes a `Difference` for a global object that a pickle copies, and puts that object's class here."""
 
     def __str__(self) -> str:
         return f"{self.path} {self.how}"

@@ -26,7 +26,9 @@ class IdKeyCheck:
         self._change_count = 0
 
     def note_change(self, actor: object, attributes: Mapping[str, object]) -> None:
-        """`actor`: the user's object. `attributes`: its saved attributes."""
+        """commit/live.py calls this after a dirty check that has found a change.
+
+        `actor`: the user's object. `attributes`: its saved attributes."""
         self._change_count += 1
         is_power_of_two = self._change_count.bit_count() == 1
         if is_power_of_two:

@@ -1,8 +1,11 @@
 """Warns, before any crash, of a value that would come back changed.
 
-A library's `__getstate__` may leave out a part of its object, and no error says so. So at commits 1, 2, 4, 8 and so on,
-the values are checked. `LossCheck` decides when a check is due. `warn_of_losses` then pickles and loads the values once
-more, and differences.py compares each copy with the live value.
+A library's `__getstate__` may leave out a part of its object, and no error says so. Such a difference is a *loss*.
+A dirty check asks `LossCheck` whether to look for losses, which is due at commits 1, 2, 4, 8 and so on.
+`warn_of_losses` then pickles and loads the values once more, and differences.py compares each copy with the live value.
+
+The same pass warns of a global object that a load would replace by a copy, such as `MISSING = object()`
+(module_globals.py).
 """
 
 from __future__ import annotations
@@ -151,7 +154,8 @@ class _Copier:
             if not is_copied or has_finalizer(cls) or not type_rules.is_compared(cls):
                 return TrialPlaceholder, ()
             self._has_own_pickling[cls] = decides_its_pickle(obj)
-        # A definition belongs to the program: the next process normally uses its own class instead.
+        # Skip the objects inside the pickled code of a class, such as the globals that its methods use. They are no
+        # state: the next process normally uses its own class instead.
         if not pickles.IN_DEFINITION.get():
             how = module_globals.describe(obj, self._actor)
             if how:

@@ -2,8 +2,11 @@
 
 For example, `self.history = self.history[-20:]` assigns a plain list. The actor stays correct, but every call pickles
 that list whole, so the actor logs a warning. A place is the path from the actor to a value: `("memory", ".steps")`
-stands for `self.memory.steps`. The caller notes the class at each place with `classes_by_place`, and `warn_of_plain`
-compares two such notes.
+stands for `self.memory.steps`.
+
+`classes_by_place` notes the class at each place, and `warn_of_plain` compares two such notes. A dirty check compares
+the attributes before and after their set of tables has changed (state/changes/tracker.py). A start compares what
+`__init__` has made with what was saved (start/versions.py).
 """
 
 from __future__ import annotations

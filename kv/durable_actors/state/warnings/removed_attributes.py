@@ -1,8 +1,9 @@
 """Warns of a `__getstate__` that removes an attribute from the live object, and not only from the pickle.
 
-For example, a method begins with `state = self.__dict__`, without a copy, and then deletes `state["database"]`. The
+For example, a `__getstate__` begins with `state = self.__dict__`, without a copy, and deletes `state["database"]`. The
 comparison in losses.py cannot see that, because the live object and its copy both lack the attribute. Only the first
-pickle shows the removal, so every dump (state/objects/pickling.py) watches the objects that have such a method.
+pickle shows the removal. So every dump (state/objects/pickling.py) calls `watch` before it pickles an object that has a
+`__getstate__`, and `warn_of_removed` at its end.
 """
 
 from __future__ import annotations
