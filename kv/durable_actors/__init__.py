@@ -12,7 +12,7 @@ The files at the top are what users or stored data depend on, and the boundary t
 - store.py: the only file that uses private members of the store's client.
 
 The runtime runs one durable object, and imports no feature. What differs between the kinds of object is handed in
-(start/dependencies.py). Each folder imports from those below it:
+(start/dependencies.py). Each of the runtime's folders imports only from those after it in this list:
 
 - calls: the path of a call, from its arrival to the answer.
 - start: builds the object from `__init__` and the stored state.

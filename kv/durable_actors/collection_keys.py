@@ -8,6 +8,10 @@ are called hosts. With two hosts, "chat" has these keys, beside the ordinary sta
       hosts/chat/0              what each host reports about itself, for listings (`HostStatus`)
       hosts/chat/1
 
+A *generation* here is one set of hosts, and is unrelated to the generations of a state's keys. A *deployment* by
+`kv.entities` starts a new generation. So does a *relocation*, in which the hosts replace themselves, as when their node
+is draining (entities/host/relocator.py). Earlier generations may still run while their entities pass to the new hosts.
+
 Decoding ignores unknown fields, so that a later release can add some. docs/internals/formats.md#durable-actors has the
 exact formats.
 """
@@ -27,6 +31,7 @@ PROTOCOL: Final = 2
 """Hosts and callers understand each other only if they have the same number. Release 2.0 has 0, and 2.1 has 1."""
 
 MethodKind: TypeAlias = Literal["call", "stream", "resumable"]
+"""A generator is a "stream". Any other method is "resumable" if it has `kv.resumable`, and otherwise a "call"."""
 
 
 def state_prefix(name: str) -> str:
@@ -51,14 +56,14 @@ class CollectionPlan:
     generation: str
     """A random string that is part of the hosts' actor names. Each deployment or relocation has a new one."""
     deployment: str = ""
-    """A random string that names the call of `kv.entities`. A relocation (relocator.py) keeps it."""
+    """A random string that names the call of `kv.entities`. A relocation keeps it."""
     hosts: int
     """The number of hosts. 0: the collection is stopped."""
     class_name: str
     version: int
     code: str
-    """A hash of the class's methods and of `ray_actor_options`, which shows whether a caller's differ. The options
-    themselves are not stored, because a runtime environment may hold secrets."""
+    """A hash of the class's methods and of `ray_actor_options`, which shows whether a caller has other code or options
+    than the hosts. The options themselves are not stored, because a runtime environment may hold secrets."""
     is_async: bool
     methods: dict[str, MethodKind]
     """The methods that a handle may call."""

@@ -3,6 +3,10 @@
 `durable` makes a class save its attributes in a store. `once`, `stale`, `exclusive` and `resumable` mark its methods,
 and `atomic`, `enqueue`, `send` and `cancel_timer` are used inside them. wrapping/wrappers.py turns the methods into
 calls that commit their changes.
+
+A decorator of a method wraps nothing. It only sets the function's attribute `MARKS`, a dict of fields for the method's
+`Method` (settings.py). The runtime is written as coroutines, which `run` executes in the calling thread, without an
+event loop.
 """
 
 from __future__ import annotations
@@ -405,7 +409,8 @@ def _sender(function: str, owner: object = None) -> LiveObject:
 
 
 def _missing_object_error(message: str) -> DurableActorError:
-    """Also informs a crash test, which then knows that the class cannot run without its decorator."""
+    """Returns the error for code that needs a durable object and has none. Also informs a running crash test (the
+    `probe`), which then knows that the class cannot run without its decorator."""
     if probing.probe is not None:
         probing.probe.note_needs_decorator()
     return DurableActorError(message)
@@ -452,8 +457,10 @@ class atomic:
         """
         self._actor = actor
         self._function = cpython.caller_name()
+        """The name of the user's function that has the block."""
         self._block: nested.AtomicBlock | nested.InnerBlock | None = None
-        """None: this is an `async with` in code that already runs alone, so the block has nothing to do."""
+        """Set on entry. An `AtomicBlock` takes the object's mutex, and an `InnerBlock` is for a `with` in code that has
+        the mutex already. Stays None for an `async with` in code that already runs alone, which has nothing to do."""
 
     def __enter__(self) -> None:
         live = run(_live_object(self._actor, Blocking()))

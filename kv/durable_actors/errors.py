@@ -73,4 +73,6 @@ class MapFailed(DurableActorError):
 
 
 class KeyChanged(DurableActorError):
-    """A commit was rejected, because a key outside the state no longer had the version that the commit required."""
+    """A commit was rejected, because a key outside the state no longer had the version that the commit required.
+
+    For example, a message was removed while its delivery ran (messages/delivery.py)."""

@@ -28,7 +28,12 @@ A *generation* is a key prefix with a random name, and is unrelated to the archi
 created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
 state. A *path* is the part of a key after its generation, such as "a/count".
 
-These formats only grow: a reader ignores what it does not know, and rejects a manifest with a higher format number.
+An *actor's key*, here "jobs/counter", names the whole state, and is no key of the store. A *copy* is the operation that
+writes a whole state from outside the actor. A *full store* has reached its quota, but still accepts a write that needs
+no further space. That is why some values here take care not to grow.
+
+Releases only add to these formats: a reader ignores what it does not know, and rejects a manifest with a higher format
+number.
 """
 
 from __future__ import annotations
@@ -70,8 +75,8 @@ NO_RAY_ACTOR: Final = "e" * 32
 """The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""
 _TIME_DIGITS: Final = 8
 _BEFORE_TIME: Final = NO_RAY_ACTOR[:-_TIME_DIGITS]
-"""In a head, `ActorHead.changed_s` may replace the last digits of `NO_RAY_ACTOR`, so that the time takes no further
-space. This is the part of the id that stays."""
+"""An entity's head needs no actor id, so `ActorHead.changed_s` may use that space: the id is then these 24 letters "e",
+followed by the time in 8 hex digits."""
 _NO_ACTOR: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
 MARKED: Final = " h"
@@ -83,9 +88,10 @@ differ from all that the running instance has written, so the instance notices t
 SERIALS: Final = 2**32
 """The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
-"""The first four characters of each instance id, which show whether this release has written a head. The ids of
-releases 1.x have only hex digits, so they never begin with "v". The tag is part of the id because a separate word would
-make the head longer, and an actor could then not start in a full store after an upgrade."""
+"""The first four characters of each instance id, which show whether this release has written a head. So
+admin/listing.py can find the actors that still run another release. The ids of releases 1.x have only hex digits, so
+they never begin with "v". The tag is part of the id because a separate word would make the head longer, and an actor
+could then not start in a full store after an upgrade."""
 
 DELETE_IF_UNUSED: Final = "once no actor uses the state, remove it with kv.delete_durable"
 """The words that every error or warning uses to advise deleting a state. They include the condition because an actor
@@ -264,9 +270,11 @@ class ActorManifest:
     records_generation: str
     """The records' generation."""
     initial: dict[str, str] = field(default_factory=dict)
-    """The attributes that `__init__` has created, each with the fingerprint of its first value."""
+    """The attributes that `__init__` has created, each with the fingerprint (a hash) of its first value. A later start
+    compares them, to notice that `__init__` has changed (start/versions.py)."""
     replaced: tuple[str, ...] = ()
-    """The ids of the Ray actors from which a later actor has taken the state, latest first."""
+    """The ids of the Ray actors from which a later actor has taken the state, latest first. If Ray restarts such an
+    actor, it finds its id here, and does not take the state back (start/succession.py)."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
     deployment: str | None = None
@@ -352,9 +360,11 @@ class RecordedEnding:
     paths: tuple[str, ...] = ()
     """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
     task_id: str | None = None
-    """Ray's id of an entity's `once` call. A deletion of the entity forgets the `once` id, but keeps this one."""
+    """Ray's id of an entity's `once` call. A deletion of the entity forgets the `once` id, but keeps this task id, so
+    that Ray's retry of the call is still recognised."""
     was_raised: bool = False
-    """Whether this process has raised the exception. This is not stored."""
+    """Whether this process has raised the exception to the caller. Only then can a repeat of the call count as a retry
+    by Ray's `retry_exceptions`, which has to run again (calls/decision.py). This is not stored."""
     is_stream: bool = False
     """Whether this is the ending of a generator's call, whose items may be large. This is not stored."""
     is_resumable: bool = False
@@ -402,7 +412,8 @@ class CallsRecord(NamedTuple):
     age_ms: int
     """The actor's *age* at the commit: for how long its processes had run in all (commit/remembered_calls.py)."""
     start_ms: int
-    """The actor's age when the instance that made the commit loaded the state."""
+    """The actor's age when the instance that made the commit loaded the state. This tells the records of different
+    instances apart, for `keep_after_start_s`."""
     endings: dict[str, RecordedEnding]
 
     @property

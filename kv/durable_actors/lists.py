@@ -8,7 +8,10 @@ takes the next higher number and `appendleft` the next lower one, so the numbers
 Only `insert`, `sort` and the like break that order. The next *dirty check*, which finds the changes to commit, then
 adds one further entry, `ORDER`, with all numbers. Later changes at the ends, and all removals, leave that entry as it
 is. A load still finds the order. Numbers that `ORDER` does not list go to the front if they are lower than the listed
-ones, and otherwise to the end. Listed numbers that no longer have an item are skipped.
+ones, and otherwise to the end. Listed numbers that no longer have an item are skipped. For example:
+
+    ["a", "b"]  then insert(1, "x")           is stored as    {0: "a", 1: "b", 2: "x", ORDER: [0, 2, 1]}
+    and after a later popleft(), append("c")  as              {1: "b", 2: "x", 3: "c", ORDER: [0, 2, 1]}
 """
 
 from __future__ import annotations
@@ -102,7 +105,8 @@ class ItemOrder:
         self._is_unsaved = True
 
     def save(self, table: Table[Any, Any]) -> None:
-        """Brings the entry `ORDER` up to date. The caller holds the lock."""
+        """Brings the entry `ORDER` up to date. Each dirty check calls this, with the lock
+        (state/changes/entries.py)."""
         if not self._is_unsaved:
             return
         numbers = self.numbers()
@@ -381,6 +385,7 @@ class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         return repr(self[:])
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # For ordinary pickles, as of a call's result. A saved attribute uses `load_list` instead (stored_names.py).
         return list, (), None, iter(self[:])
 
 

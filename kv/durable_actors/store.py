@@ -171,7 +171,8 @@ class EncodedCommit:
         self.size_bytes += other.size_bytes
 
     def send(self, store: Client, *, may_overdraw: bool = False, if_empty: str | None = None) -> Committed:
-        """`if_empty`: a further condition, that no key begins with this prefix."""
+        """Commits, and blocks until the store answers. `may_overdraw`: whether the commit may exceed the store's quota
+        by the overdraft. `if_empty`: a further condition, that no key begins with this prefix."""
         conditions: list[Any] = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
         if if_empty is not None:
             conditions.append((ConditionKind.RANGE_IS, if_empty, Scanned(None, None, key_count=0, newest=0)))

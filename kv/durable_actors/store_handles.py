@@ -40,7 +40,8 @@ def store_name_of(handle: StoreHandle) -> str:
 
 
 class OwnStore:
-    """The store that holds one object's state."""
+    """The store that holds one object's state. state/objects/pickling.py saves a handle without its store's name if
+    this store `owns` the handle, and stored_names.py loads such a handle through `client`."""
 
     __slots__ = ("_holder", "_old_handles", "client")
 
@@ -69,4 +70,6 @@ class OwnStore:
         )
 
     def has_warned_of(self, handle: StoreHandle) -> bool:
+        """Whether this is a loaded old handle of another store. Such a handle is saved in the old form again, so that
+        the next process warns too."""
         return self._old_handles is not None and id(handle) in self._old_handles

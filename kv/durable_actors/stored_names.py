@@ -4,9 +4,9 @@ For example, an attribute that holds a `kv.Table` is pickled as the call `load_t
 find that function here. kv/pickling/renamed.py has the names that release 1.0.0 wrote.
 
 The `load_` functions rebuild what a pickle cannot hold itself: the actor, tables and lists, `ObjectRef`s, the locks and
-queues of `__init__`, actor handles and placement groups. They learn about the load in progress from `LOAD_CONTEXT`,
-which state/objects/pickling.py sets. The last section makes stand-ins for the threads, futures and tasks of an earlier
-process.
+queues of `__init__`, actor handles, placement groups, and the handles of stores. They learn about the load in progress
+from `LOAD_CONTEXT`, which state/objects/pickling.py sets. The last section makes stand-ins for the threads, futures and
+tasks of an earlier process.
 """
 
 from __future__ import annotations
@@ -154,7 +154,8 @@ def load_own_client(options: dict[str, Any]) -> Client:
 
 
 def load_other_client(*pickled: Any) -> Client:
-    """Does what a client's own pickle does. This name shows that the client is no old handle (store_handles.py)."""
+    """Returns a client of the store that the pickle names, as a client's own pickle does. The separate function shows
+    that the program means that store, so the load does not warn (compare `note_old_handle`)."""
     return unpickle_client(*pickled)
 
 
@@ -170,7 +171,8 @@ def _own_client() -> Client:
 
 
 def note_old_handle(handle: StoreHandle) -> None:
-    """Tells the load in progress, if any, of a handle that was saved by its own pickle (store_handles.py)."""
+    """Tells the load in progress, if any, of an *old handle*: a client or collection that was saved with its store's
+    name, as releases up to 2.1 saved even the object's own store (store_handles.py)."""
     context = LOAD_CONTEXT.get(None)
     if context is None or context.own_store is None:
         return

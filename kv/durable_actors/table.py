@@ -27,6 +27,7 @@ class TableUses:
     touched: dict[Any, None] = field(default_factory=dict)
     """The keys that were assigned, or whose values were taken. New keys are in the order of the table."""
     removed: set[Any] = field(default_factory=set)
+    """The keys that were deleted. A key that was then assigned again is in `touched` too."""
 
 
 @dataclass(slots=True)
@@ -76,8 +77,8 @@ class Table(MutableMapping[K, V]):
         """
         self._entries: dict[K, Any] = {}
         self._uses: TableUses | None = None
-        """The record of uses, which state/changes/entries.py sets and reads. None: the table is not part of a durable
-        actor's state, and notes nothing."""
+        """Where the table notes its uses. state/changes/entries.py sets and reads it. None: the table is not part of a
+        durable actor's state, and notes nothing."""
         self._order: Any = None
         """The `ItemOrder`, if the table holds the items of a `kv.List` (lists.py)."""
         self.update(entries)
@@ -151,6 +152,7 @@ class Table(MutableMapping[K, V]):
         return f"Table({dict(self)!r})"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # For ordinary pickles, as of a call's result. A saved attribute uses `load_table` instead (stored_names.py).
         return Table, (), None, None, iter(self.items())
 
 

@@ -17,18 +17,19 @@ error, the item is treated as an alias, and so are the items and entries with wh
 
     self.waiting.append(self.jobs["a"])  # the item and the entry are pickled together, and load as one object
 
-In the third case above, a list may hold `self.jobs["a"]` too. That case is still an error. If it were accepted because
-of the list, the error would come later, in the innocent call that pops the item from the list.
+Suppose that `self.waiting` holds the job "a", and a call then stores that job in the job "b", as in the third case.
+That is still an error. If it were accepted because of the list, the error would come later, in the innocent call that
+pops the item from the list.
 
-In two situations the error is not raised, and the entries are treated as aliases, which is correct but costs time at
-every dirty check:
+In two situations the sharing is *tolerated*: the error is not raised, and the entries are treated as aliases, which is
+correct but costs time at every dirty check:
 
 - `__setstate__` or a migration has caused the sharing. A restart must not fail on a state that was committed.
 - An entry holds another entry that is not evidently mutable, such as a `functools.partial`. The object may well be
   immutable, and no list of immutable classes would be complete.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
-anyway are examined, and no table is scanned.
+anyway are examined, the *used* entries, and no table is scanned.
 
 `find_aliases` is the way in. `_AliasSearch.check_attributes` handles the first two cases, and `_SharingAmongEntries`
 the last two. `AliasCost` warns when aliases slow the actor down.
@@ -63,8 +64,8 @@ ALIASES_WARNING: Final = 100
 """The actor logs a warning when the tables and lists of one attribute have this many aliases."""
 ALIASES_SLOW_S: Final = 0.01
 ALIASES_SLOW_COUNT: Final = 3
-"""It also does so when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many dirty checks in a row.
-A single slow dirty check may be due to a garbage collection."""
+"""The actor also warns when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many dirty checks in a
+row. A single slow dirty check may be due to a garbage collection."""
 _SHARED_PART: Final = (
     "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
     "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
@@ -77,10 +78,11 @@ class UsedEntry:
     """An entry that the present dirty check compares."""
 
     entries: TableEntries
+    """The table or list that has the entry."""
     key: Any
     value: Any
     acts_as_alias: bool = False
-    """Whether the entry is treated as an alias, although no attribute may hold the whole entry."""
+    """Whether the entry is pickled with the attributes even if no attribute holds the whole entry."""
     is_tolerated: bool = False
     """Whether the entry shares what would normally be an error. The next dirty check then tolerates that too."""
 
@@ -135,6 +137,7 @@ def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[i
     parts = [part for _, comparison in compared for part in comparison.parts]
     if not parts:
         return set()
+    # A *loose* buffer, such as an array view, may show memory that it does not own. The buffers of a group overlap.
     groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
     owners = {id(owner_of(buffer)) for group in groups for buffer in group}
     if len(set(map(id, parts))) == len(parts):
@@ -227,7 +230,9 @@ class _AliasSearch:
             entry.is_tolerated = True
 
     def _note_aliases(self, common_ids: set[int]) -> None:
-        """`common_ids`: the objects that are both in a used entry and in the attributes' pickle."""
+        """Fills `_aliases`. `common_ids`: the objects that are both in a used entry and in the attributes' pickle.
+
+        An entry such as `flat.reshape(2, 3)` shows all of its base. It is also an alias if that pickle has `flat`."""
         for entry in self.used:
             value_and_base = same_memory(entry.value)
             if common_ids.intersection(map(id, value_and_base)):
@@ -349,8 +354,8 @@ def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
 
 
 def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
-    """Keeps only the first key of each constant value. One frozen record may be the value of a million keys, and every
-    dirty check compares every alias."""
+    """Keeps only the first key of each constant value. One frozen dataclass may be the value of a million keys, and
+    every dirty check compares every alias."""
     first = {id(entry.value): entry for entry in reversed(aliases)}
     return [entry for entry in aliases if first[id(entry.value)] is entry or not is_constant(entry.value)]
 

@@ -24,6 +24,7 @@ def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any
     cls = type(actor)
     state: Any = cls.__getstate__(actor)
     has_setstate = hasattr(cls, "__setstate__")
+    # None means "no attributes", unless the class has both methods of its own. Then None is saved, as `WHOLE`.
     if state is None and (not has_setstate or cls.__getstate__ is object.__getstate__):
         return {}
     if not has_setstate and type(state) is not dict:

@@ -46,7 +46,7 @@ DIVIDED_MARGIN: Final = 1.25
 """packing.py has limits for when dividing is worthwhile. A pickle that is divided already may miss those limits by this
 factor, because switching to the undivided form writes all chunks again."""
 WRITES_BETWEEN_DECISIONS: Final = 32
-"""Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
+"""Whether to divide a pickle is decided again after so many writes, or when its frames have doubled in size."""
 
 
 def split(data: bytes) -> list[bytes]:
@@ -76,7 +76,8 @@ def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
 
 
 class ChunkedValues:
-    """Knows which chunks each path has. Two paths never share a chunk, because the path is part of the hash."""
+    """Turns one object's pickles into writes of keys, and knows which chunks each path has. Two paths never share a
+    chunk, because the path is part of the hash."""
 
     def __init__(self) -> None:
         self._large: dict[str, _LargeValue] = {}
@@ -250,7 +251,8 @@ class _ChunkWriter:
         """The chunks of this write, by the id of their piece."""
 
     def add(self, piece: bytes, starts: list[int] | None = None, *, compress: bool = False) -> list[_StoredChunk]:
-        """Returns the chunks of the piece. `starts`: where a chunk has to begin."""
+        """Returns the chunks of the piece. `starts`: the offsets at which a chunk has to begin. A piece that is the
+        very object of the last write keeps its chunks, and is not hashed again."""
         chunks = self._earlier_by_piece.get(id(piece))
         if not chunks:
             chunks = []

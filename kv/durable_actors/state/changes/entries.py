@@ -13,12 +13,15 @@ Code can also change an entry that it has taken earlier. So a dirty check compar
                       For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
     `aliased`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
+A *holder* of an entry is anything that refers to the entry's value. The value's reference count shows whether there is
+a holder outside the table (`_is_shared`). A variable of this file would count as a holder too.
+
 A dirty check calls four methods of `TableEntries`, in this order:
 
 1. `collect_uses` fetches from the table the keys that code has assigned, taken and removed (`TableUses`).
 2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
 3. `apply` makes the new pickles the saved ones, and adds the writes.
-4. `watch` updates the list for the next dirty check.
+4. `watch` decides which entries the next dirty check compares, even if no code takes them again.
 
 `TableEntries` also fills a table from its stored keys (`load`), and unpickles each entry at its first use (`_read`).
 
@@ -107,25 +110,27 @@ class TableEntries:
         self.number: Final = number
         """Identifies the table in the stored keys, and in the attributes' pickles."""
         self.attribute = ""
-        """The attribute that holds the table, for error messages."""
+        """The attribute that holds the table, such as "Shop.jobs", for messages and reports. tracker.py sets it."""
         self._codec = codec
         self._stored = EntryKeys(number, chunks)
         self._saved: dict[Any, _SavedEntry] = {}
+        """The entries as of the last dirty check, by their keys in the table."""
         self._next_number = 0
         """The number for the next new entry."""
         self._uses = TableUses(dict.fromkeys(table))
         """The keys that code has assigned, taken and removed, for the next dirty check to save."""
         self._new_uses = TableUses()
-        """The record in which the table notes such keys right now. `collect_uses` moves them into `_uses`."""
+        """Where the table notes such keys right now. `collect_uses` moves them into `_uses`."""
         self._takers: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
         self.aliased: dict[Any, bool] = {}
         """The keys of the entries that the last dirty check has pickled with the attributes, the aliases (aliases.py).
-        True: the entry shares an object in a way that is normally an error, and that dirty check has tolerated it."""
+        tracker.py fills this dict. The value is True if the entry shares an object in a way that is normally an error,
+        and that dirty check has tolerated it."""
         self.aliases_s = 0.0
-        """The CPU time that the last `compare` has spent on the aliases."""
+        """The CPU time that the last `compare` has spent on the aliases, for the warning of `AliasCost`."""
         self.taken_s = 0.0
         """The CPU time that the last `compare` has spent on the other entries, if an open call had taken any before
         (entry_cost.py). Otherwise 0."""
@@ -133,7 +138,8 @@ class TableEntries:
         """The last entries that background work has taken, oldest first."""
         self._items = ListItems(codec)
         self._examined: dict[Any, None] | None = None
-        """For a list, from `compare` to `watch`: the items that this dirty check examines in full."""
+        """For a list, from `compare` to `watch`: the keys of the items that `_compare_items` compares one by one. None
+        at any other time, and for a `kv.Table`."""
         self._loss_check = LossCheck()
         self._references: dict[Any, list[SavedReference]] = {}
         """The `ObjectRef`s in each entry that has any. This keeps alive the value or error that has been fetched for
@@ -177,7 +183,8 @@ class TableEntries:
         return f"{what} in {self.attribute}"
 
     def readable(self) -> dict[Any, Any] | list[Any]:
-        """Returns the loaded entries or items, with a `kv.types.Encoded` for each that cannot be read here."""
+        """Returns the loaded entries or items for a reader outside the actor (admin/inspection.py), with a
+        `kv.types.Encoded` for each that cannot be read here."""
         entries = {}
         for key, saved in self._saved.items():
             data = b"".join(saved.pieces)
@@ -190,10 +197,10 @@ class TableEntries:
         return entries
 
     def collect_uses(self) -> bool:
-        """Moves the keys that the table has noted into `_uses`, and gives the table an empty record. So if a thread
-        uses the table during this dirty check, the next dirty check sees that use. Returns whether any entry has to be
-        compared or removed."""
-        # If a second durable object holds this table too, the table has noted its uses in that object's record. Any
+        """Moves the keys that the table has noted into `_uses`, and gives the table an empty `TableUses`. So if a
+        thread uses the table during this dirty check, the next dirty check sees that use. Returns whether any entry has
+        to be compared or removed."""
+        # If a second durable object holds this table too, the table has noted its uses for that object instead. Any
         # entry may then have changed, so treat all saved entries as removed, and all present entries as new.
         if self.table._uses is not self._new_uses:
             self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
@@ -213,7 +220,7 @@ class TableEntries:
         return bool(self._uses.touched or self._uses.removed or is_watching)
 
     def _take_new_uses(self) -> TableUses | None:
-        """Returns the table's record, and gives the table an empty one. None: the table has noted nothing."""
+        """Returns the table's `TableUses`, and gives the table an empty one. None: the table has noted nothing."""
         new = self._new_uses
         if not new.touched and not new.removed:
             return None
@@ -260,7 +267,8 @@ class TableEntries:
         1. Leave out the items that a quick check of many items at once finds unchanged (`ListItems.unchanged`).
         2. Compare the remaining items one by one.
         3. If a changed item shares a part with items that were not compared, add those items, and compare again."""
-        # A removed item may live on in a variable, and so hold a part of other items. Compare those other items.
+        # After `step = self.steps.popleft()`, code can change through `step` a part that the removed item shares with
+        # other items. So compare those other items.
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
         keys = self._compared_keys()
         # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`. A call
@@ -371,7 +379,8 @@ class TableEntries:
             self._pending[key] = pending
 
     def note_ready_references(self) -> None:
-        """Makes the next dirty check compare the entries in which a reference is no longer pending."""
+        """Makes the next dirty check compare the entries in which an `ObjectRef` is no longer pending, and so save its
+        value or error. commit/live.py calls this after it has polled the references."""
         for key, pending in self._pending.items():
             if any(reference.outcome for reference in pending):
                 self._uses.touched[key] = None
@@ -391,7 +400,8 @@ class TableEntries:
             self._note_takers(calls, has_background=has_background)
         self._uses.touched.clear()
         if open_calls:
-            for key in (*self._shared, *self.aliased):  # a call may have got these from another holder, unnoticed
+            # A call may have reached these entries without the table, as through `self.current`.
+            for key in (*self._shared, *self.aliased):
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]

@@ -1,7 +1,7 @@
 """Warns when the entries that an open call has read make each dirty check slow.
 
-For example, a stream reads 20 turns from a `kv.Table`, and then yields 100 tokens. The stream could change a turn
-between any two tokens. So each token's dirty check pickles all 20 turns (entries.py).
+For example, a stream (a generator method) reads 20 turns of a chat from a `kv.Table`, and then yields 100 tokens. The
+stream could change a turn between any two tokens. So each token's dirty check pickles all 20 turns (entries.py).
 """
 
 from __future__ import annotations

@@ -10,13 +10,17 @@ The hash of a pickle will not do: its bytes depend on the order of a set, on whi
 the job that defined a class. Some values are normalized first, to leave out their layout in memory: the strides of an
 array, or the blocks of a pandas frame.
 
-Fingerprints are stored, so the result for a value must never change. A fingerprint is 32 hex digits, followed by "+" if
-anything was normalized, and by "=" otherwise. Release 1.1.0 normalized nothing, and stored only the digits. For an
-equal value, those digits may differ from the digits of a "+" fingerprint. So `differ` never reports a difference
-between these two forms.
+Fingerprints are stored, so the result for a value must never change. A fingerprint is 32 hex digits and a suffix:
 
-The suffix is "@" instead if the name of the object's own store was left out of a handle. Releases up to 2.1 hashed that
-name too, so such a fingerprint is compared only with its like.
+    "="    Nothing was normalized.
+    "+"    Something was normalized.
+    "@"    The value holds a handle of the durable object's own store, such as a client. The store's name was left
+           out, because a restore may change that name.
+    none   Release 1.1.0 has stored the fingerprint. That release normalized nothing.
+
+Compare fingerprints with `differ`, because an earlier release may have stored other digits for an equal value. `differ`
+reports no difference between "+" and no suffix. Nor does it between "@" and any other form, because releases up to 2.1
+hashed the store's name too.
 """
 
 from __future__ import annotations
@@ -58,7 +62,8 @@ def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
 
 
 def differ(first: str | None, second: str | None) -> bool:
-    """Whether two fingerprints prove that their values differ."""
+    """Whether two fingerprints prove that their values differ. None and "" stand for an unknown value, and prove
+    nothing."""
     if not (first and second) or first.endswith("@") != second.endswith("@"):
         return False
     # The suffixes "" and "+" are those of release 1.1.0 and of a normalized value, whose digits are not comparable.

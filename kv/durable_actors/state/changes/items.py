@@ -8,8 +8,9 @@ adds two cases:
 - A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
   comparison of entries.py, which then sees only the other items.
 
-A part is an object inside an item, such as the list `chunks` above. A holder is anything that refers to an item or
-part.
+A *part* is an object inside an item, such as the list `chunks` above. A *holder* is anything that refers to an item or
+part. The *sharers* of a part are the items that contain it. An item's *key* is its key in the table behind the list
+(lists.py), and not its position.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ _TRANSPARENT: Final = (TypeKind.CONTAINER, TypeKind.SCALAR, TypeKind.CONSTANT, T
 """The kinds whose objects can be shared only through references that Python counts."""
 Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
 """Maps the id of a part to a pair: the count of all references to the part, and the counts of the references from
-inside the item, by the id of the referring object."""
+inside the item, by the id of the referring object.
+
+For the item `{"chunks": chunks}`, while a task holds `chunks` too, that is `{id(chunks): (2, {id(item): 1})}`."""
 
 
 class ListItems:
@@ -61,7 +64,7 @@ class ListItems:
     def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""
         try:
-            if _private_classes([item]):
+            if _classes_if_unshared([item]):
                 return {}
             parts, inside = _visible_parts(item, self._codec.actor)
             # No variable may hold a part here, or it would be counted. Weak holders count as one reference.
@@ -118,16 +121,16 @@ class ListItems:
         return found
 
     def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
-        """Returns those of the keys whose items still have their `saved` pieces, and to which nothing else refers, at
-        any depth. Such an item is no alias, and cannot change until code takes it again. In any doubt an item is left
-        out of the result, and entries.py then compares it in full."""
+        """Returns those of the keys whose items still pickle to the bytes in `saved`, and to which nothing else refers,
+        at any depth. No attribute holds such an item, and it cannot change until code reads it from the list again. In
+        any doubt an item is left out of the result, and entries.py then compares it in full."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
             # There may be many items, so `map` and its kin take the place of loops in Python.
             without_shared_parts = filterfalse(self._counts.__contains__, keys)
             alone = cpython.keys_without_references(items, without_shared_parts)
             values = list(map(items.__getitem__, alone))
-            classes = _private_classes(values)
+            classes = _classes_if_unshared(values)
             if not classes:
                 return set()
             if classes <= _DATA:
@@ -140,7 +143,7 @@ class ListItems:
         return set()
 
 
-def _private_classes(values: list[Any]) -> set[type] | None:
+def _classes_if_unshared(values: list[Any]) -> set[type] | None:
     """Returns the classes that occur in the values, at any depth. Returns None if a mutable part may have a holder
     other than the one object that contains it.
 

@@ -9,6 +9,8 @@ So the pickle of a deque of 1,000 arrays of 10 kB, for example, is divided into 
 - the *outline*: all other bytes, here 25 kB of opcodes;
 - a list of lengths, which say how many bytes to take from the outline and from the buffers, in turn.
 
+chunks.py stores the three parts. It names each chunk by its content, so an unchanged pack is not written again.
+
 The pickle arrives as a list of byte strings, its *pieces* (pieces.py). A piece is either one frame, or bytes of a large
 buffer, which the pickler writes outside the frames. Only frames are divided.
 

@@ -32,7 +32,7 @@ BULK_ENTRIES_MIN: Final = 2000
 
 
 class EntryKeys:
-    """Stores the entries of one table, by their numbers."""
+    """Stores the entries of one table, by their numbers. entries.py numbers the entries in the order of insertion."""
 
     def __init__(self, table_number: int, chunks: ChunkedValues) -> None:
         self._prefix = f"{TABLES}{table_number:x}/"

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any, Final, TypeAlias
 
 CHUNK_BYTES: Final = 64 * 1024
+"""The most bytes in one stored chunk (chunks.py). An array's memory is cut into pieces of this size too."""
 _FIRST_FRAME: Final = pickle.PROTO + bytes([pickle.HIGHEST_PROTOCOL]) + pickle.FRAME
 
 Pieces: TypeAlias = list[bytes]
@@ -24,7 +25,7 @@ class PieceFile(list[bytes]):
     an array afterwards does not change its pickle."""
 
     earlier: Iterable[Pieces] = ()
-    """The pickles of the last dirty check."""
+    """The pickles of the last dirty check. `write` reuses their pieces where an array's bytes have not changed."""
 
     def write(self, data: Any) -> None:
         if type(data) is pickle.PickleBuffer:

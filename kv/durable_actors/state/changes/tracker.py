@@ -8,9 +8,9 @@ pickle of an attribute may therefore refer to an object in an earlier attribute'
 object's position in the pickler's memo, which shifts when an earlier attribute gains or loses an object. The largest
 attributes are pickled first, so that a change of a small attribute does not shift the references in a large one.
 
-Tables (entries.py) and large containers of immutable items (diffs/) are stored under keys of their own, and the
-attributes' pickles only refer to them. The key `index` lists the attributes. In this file, a path is a key without the
-actor's prefix, and a pickle is held as a list of byte strings, its pieces (pieces.py).
+Tables (each `kv.Table` and `kv.List`, entries.py) and large containers of immutable items (diffs/) are stored under
+keys of their own, and the attributes' pickles only refer to them. The key `index` lists the attributes. In this file, a
+path is a key without the actor's prefix, and a pickle is held as a list of byte strings, its pieces (pieces.py).
 
 `take` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
@@ -20,8 +20,8 @@ actor's prefix, and a pickle is held as a list of byte strings, its pieces (piec
    attributes, as the pseudo-attribute `ALIASES`.
 4. Keep the new bytes for the next dirty check, and return the changes that have to be written.
 
-There is one shortcut. If all attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles
-only those numbers.
+There is one shortcut, for a state whose attributes are all tables or *scalars* (None, bool, int, float, str, bytes). If
+only numbers were replaced, `_take_numbers` pickles only those numbers. The tables' entries are compared as usual.
 
 A dirty check also loads some pickles on trial, to reject a value that no restart could load (`_require_loadable`). And
 it logs warnings: of slow pickling (`_warn_if_slow`, entry_cost.py), and of the cases in state/warnings/.
@@ -75,8 +75,8 @@ SLOW_COUNT: Final = 5
 """The warning comes when this many dirty checks in a row have each taken more than `SLOW_S` seconds of CPU time."""
 SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
-_CONSTANT: Final = SCALARS | {Table, List}
-"""The types whose objects always have the same pickle."""
+_SIMPLE: Final = SCALARS | {Table, List}
+"""An object of these types has the same pickle at every dirty check. A table's pickle has none of its entries."""
 _Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
 
@@ -140,7 +140,8 @@ class ChangeTracker:
         self._alias_cost = AliasCost()
         self._entry_cost = EntryCost()
         self.has_new_fields = False
-        """Whether a loaded object lacked a field that its class has now, and so has got the field's default."""
+        """Whether a loaded object lacked a field that its class has now, and so has got the field's default. The start
+        then has to commit that default (start/starting.py)."""
         self.cancelled = ""
         """The loaded pseudo-attribute `CANCELLED`, which lists the cancelled tasks and timers of `__init__`
         (state/objects/init_tasks.py). `load` keeps it out of the attributes."""
@@ -176,6 +177,7 @@ class ChangeTracker:
 
         `find`: replaces pickle's import of each class or function that a pickle names.
         `is_readable`: tells whether `find` has found all classes of an alias. If not, the table keeps its own entry.
+        A reader outside the actor, which may lack the user's classes, passes these two (state/objects/unpickling.py).
         `in_place`: lets a restart keep the locks, events and queues of `__init__` (state/objects/in_place.py)."""
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
@@ -215,8 +217,8 @@ class ChangeTracker:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
-        """Returns how many bytes belong to each attribute. `changes`: the result of the last `take`, or the keys that
-        were just loaded."""
+        """Returns how many bytes belong to each attribute, for the cost of a call or the inspection of a state.
+        `changes`: the result of the last `take`, or the keys that were just loaded."""
         holders = {entries.number: self._holder_of(entries) for entries in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
@@ -238,7 +240,7 @@ class ChangeTracker:
     ) -> Changes:
         """Returns the changes since the last dirty check, by path. `authors`: the calls that have run since then.
         Raises `TypeMismatch`, and then the bytes of the last dirty check stay as they were. `is_trial`: the changes
-        will not be committed."""
+        will not be committed, because a start only checks or copies the attributes (start/installing.py)."""
         self.growth_bytes = 0
         numbers = self._replaced_numbers(attributes)
         if numbers is not None:
@@ -247,7 +249,9 @@ class ChangeTracker:
             # also ruled out if an entry holds a table, because an attribute may hold that same table.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
                 return self._take_numbers(attributes, numbers, compared, authors)
-            del compared  # it refers to the entries, and the next comparison would take that for an outside holder
+            # `compared` refers to the entries. Step 2 reads their reference counts, and would conclude that the user's
+            # code still holds them.
+            del compared
 
         # Step 1: pickle the attributes.
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
@@ -287,7 +291,7 @@ class ChangeTracker:
         # `_take_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
         # state of scalars can still list such a container: the bytes of a scalar may happen to look like pickle's
         # reference to the container (diffs/tracking.py).
-        is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
+        is_simple = not (aliases or self._containers.holders) and _SIMPLE.issuperset(map(type, attributes.values()))
         self._simple_values = list(attributes.values()) if is_simple else None
         self._save_entries(compared, authors, changes)
         for entries, _ in compared:
@@ -306,9 +310,10 @@ class ChangeTracker:
             return None if entries is None else entries.number
 
         rows = [(alias.entries.number, alias.entries.key_text(alias.key), alias.value) for alias in aliases]
-        # Normally the codec pickles a second time if it finds array views that overlap, now knowing the memory that
-        # they share (`roots`, state/objects/views.py). A continued pickler cannot start again. So a separate dump first
-        # finds the `roots` of the aliases that the pickler may not have written yet.
+        # An alias with `acts_as_alias` may be in no attribute, and so new to the pickler. Suppose that it holds two
+        # array views that overlap. To keep them overlapping, the codec needs two passes: the first finds the memory
+        # that they share (`roots`, state/objects/views.py). A continued pickler cannot start again, so a separate dump
+        # serves as the first pass.
         unwritten = [alias.value for alias in aliases if alias.acts_as_alias]
         roots = None
         if unwritten:
@@ -400,8 +405,8 @@ class ChangeTracker:
     def _dump(
         self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
     ) -> tuple[Pickled, dict[int, TableEntries]]:
-        """Returns the pickles, and the tables that they refer to. `known`: the tables of this dirty check's last
-        pass."""
+        """Returns the pickles, and the tables that they refer to. `known`: the tables that this dirty check's previous
+        pass has found, so that a new table keeps its number. None in the first pass."""
         found: dict[int, TableEntries] = {}
         current = ""  # the attribute that is being pickled
 
@@ -546,6 +551,7 @@ class ChangeTracker:
 
 
 def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
+    """Compares each table in which an entry may have changed or was removed."""
     return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
 
 

@@ -2,7 +2,8 @@
 
 A diff compares items by identity, so it would miss a change inside an item. For example, `[(1, "a"), (2, "b")]`
 qualifies, whereas `[(1, [])]` raises `NotDiffable`. `take_census` walks the items level by level, and also counts their
-scalars, objects and classes, in a `Census`.
+scalars, objects and classes, in a `Census`. From those counts, container.py estimates a diff's growth, and notices a
+shared item or a renamed class. `FrozenFields` notices code that changes a frozen dataclass after all.
 
 Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
 functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.
@@ -91,7 +92,8 @@ def _by_class(items: list[Any]) -> list[list[Any]]:
 
 
 def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
-    """Adds items of one class to the census, and returns their parts."""
+    """Adds items of one class to the census, and returns lists of the objects directly inside them. `parts_max`: how
+    many more parts the census may visit. Raises `NotDiffable`."""
     cls = type(items[0])
     kind = kind_of(items[0])
     if kind is TypeKind.SCALAR:

@@ -14,7 +14,10 @@ already, and an item that the container holds twice is one object after a load. 
     diff: (digest, edits of the first column[, edits of the second column])
 
 The digest covers the names of the items' classes, fields and enum members, so that a load notices a renamed one. A
-`Census` says what some items consist of (census.py).
+`Census` says what some items consist of (census.py). An *edit* replaces one range of a column (edits.py).
+
+tracking.py chooses the containers, and calls `compare` and `save` in each dirty check. If `compare` raises
+`NotDiffable`, the container is pickled with its attribute again.
 """
 
 from __future__ import annotations
@@ -83,7 +86,8 @@ class ContainerUpdate:
     @property
     def has_identities(self) -> bool:
         """Whether the container has, or had at the last dirty check, a tuple or a record (a frozen dataclass or named
-        tuple). A load must keep the identity of such items."""
+        tuple). A load must keep the identity of such items, so tracking.py checks with `holds_any` that the rest of the
+        state shares none of them."""
         return bool(self.added.identities or self.container.identities)
 
     def holds_any(self, ids: Collection[int]) -> bool:
@@ -137,12 +141,14 @@ class TrackedContainer:
         self._compaction_debt = 0
         """The counter that `DEBT_MAX` limits."""
         self.dirty_check_count = 0
-        """The dirty checks that this process has completed with the container."""
+        """The dirty checks that this process has completed with the container. When the tracking ends, tracking.py
+        judges by this count whether it was worthwhile."""
 
     # -- loading ------------------------------------------------------------------------------------------------------
 
     def read(self, values: Mapping[str, list[bytes]]) -> None:
-        """`values`: the pieces of the stored values, by path. Raises `ValueUnreadable`."""
+        """Keeps the stored base and journal for `load`, and unpickles nothing. `values`: the pieces of the stored
+        values, by path. Raises `ValueUnreadable`."""
         page_count = sum(path.startswith(self.path + "/") for path in values)
         pages = [page_path(self.path, page) for page in range(max(page_count, 1))]
         if not all(path in values for path in (self.path, *pages)):
@@ -192,8 +198,8 @@ class TrackedContainer:
 
     def compare(self) -> ContainerUpdate:
         """Returns what has to be written for the live container. The items of the last dirty check stay the basis of
-        comparisons until `save`, because this dirty check may still fail. Raises `NotDiffable`, `Unsaveable` and
-        `RuntimeError`."""
+        comparisons until `save`, because this dirty check may still fail. Raises `NotDiffable`, `Unsaveable`, and
+        `RuntimeError` if a thread resizes the container meanwhile."""
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
         if self._unchanged_count and self._is_unchanged():  # tried only if the last dirty check found no change either

@@ -27,7 +27,8 @@ SPARE_SHARE: Final = 16
 """The base is this many times as large as a new journal's capacity. So on average, compactions write about this many
 bytes for each byte of diff."""
 _HEADER: Final = struct.Struct("<I?")
-"""The length of a diff's pickle, and whether a new pickler has written the diff."""
+"""The length of a diff's pickle, and whether a new pickler has written the diff. If not, the diff may refer to objects
+in the pickles before it, and a load has to read them with one unpickler."""
 
 
 class DiffJournal:

@@ -1,7 +1,8 @@
 """A fast check of whether a large container of numbers has changed: pickle the container, and compare the bytes.
 
 For a list of 100,000 floats, that is faster than comparing the items by identity, and as exact. The pickler here
-accepts only built-in data, so it runs no code of the user.
+accepts only built-in data, so it runs no code of the user. container.py switches to this check once a container has
+stayed unchanged for a while.
 """
 
 from __future__ import annotations

@@ -46,15 +46,15 @@ WORTHWHILE_DIRTY_CHECKS: Final = 256
 """Tracking that ends before so many dirty checks was not worthwhile, because its start and its end each write the whole
 container. Searches then become less frequent."""
 CONTAINERS_MAX: Final = 256
-_FIRST_PLACE: Final = 256
+_FIRST_INDEX: Final = 256
 """The index of container 0 in the memo. `paths_in` searches the bytes of pickles for references to containers. A
 reference to an index below 256 has only two bytes, which would often occur by chance. From 256 on it has five."""
 _REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
 """The opcode LONG_BINGET with an index from 256 to 511."""
-_FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
+_FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_INDEX + CONTAINERS_MAX)]
 """Distinct objects for the indexes of the memo that have no container."""
 _CLASSES: Final = frozenset({dict, list, set, deque})
-_PLACES: Final = {f"{CONTAINERS}{number:x}": _FIRST_PLACE + number for number in range(CONTAINERS_MAX)}
+_MEMO_INDEXES: Final = {f"{CONTAINERS}{number:x}": _FIRST_INDEX + number for number in range(CONTAINERS_MAX)}
 """The index in the memo for each path that a container can have."""
 
 
@@ -68,8 +68,9 @@ class TrackedContainers:
     def __init__(
         self, codec: StateCodec, chunks: ChunkedValues, values: Mapping[str, Pieces], holders: dict[str, str]
     ) -> None:
-        """`values`: the stored values, by path; empty for a new state. Raises `ValueUnreadable`."""
-        if not holders.keys() <= _PLACES.keys():
+        """`values`: the stored values, by path; empty for a new state. `holders`: as the state's key `index` has stored
+        them. Raises `ValueUnreadable`."""
+        if not holders.keys() <= _MEMO_INDEXES.keys():
             raise damaged("index")
         self._codec = codec
         self._chunks = chunks
@@ -95,7 +96,8 @@ class TrackedContainers:
         self._until_search = SEARCH_PAUSE_MIN
         """How many of those dirty checks are left."""
         self._searched_bytes: int | None = None
-        """The size of the attributes at the last search."""
+        """The size of the attributes and the tracked containers at the last search. None until `search` first needs
+        it."""
         self._candidates: dict[int, Any] = {}
         """The containers that the last search has found for the first time, by id. The next search may choose them."""
 
@@ -113,7 +115,7 @@ class TrackedContainers:
         Without any container, the list is empty."""
         memo = fillers.copy() if self._tracked else []
         for path, container in self._tracked.items():
-            memo[_PLACES[path]] = container.live
+            memo[_MEMO_INDEXES[path]] = container.live
         return memo
 
     def size_bytes(self, attribute: str | None = None) -> int:
@@ -160,7 +162,7 @@ class TrackedContainers:
         self._until_search = self._search_pause
         self._searched_bytes = size_bytes
         chosen = self._choose(pickled, has_doubled=has_doubled)
-        free_paths = [path for path in _PLACES if path not in self._saved]
+        free_paths = [path for path in _MEMO_INDEXES if path not in self._saved]
         for path, live in zip(free_paths, chosen, strict=False):
             self._tracked[path] = TrackedContainer(path, self._codec, self._chunks, live)
         return bool(free_paths and chosen)
@@ -168,8 +170,9 @@ class TrackedContainers:
     def _choose(self, pickled: Pickled, *, has_doubled: bool) -> list[object]:
         """Returns the large containers to track from now on, and keeps the other large ones as candidates.
 
-        A container is chosen when a second search finds it, which rules out those that calls keep replacing. If the
-        state has doubled, it is chosen at once, because the state has to be written anyway."""
+        A container is chosen when a second search finds the very same object. That rules out a container that calls
+        keep replacing, as with `self.items = sorted(self.items)`. If the state has doubled, it is chosen at once,
+        because the state has to be written anyway."""
         saved_ids = {id(container.live) for container in self._saved.values()}
         large = [obj for obj in cpython.written_by(pickled.pickler) if type(obj) in _CLASSES and len(obj) >= ITEMS_MIN]
         found = {id(live): live for live in large if id(live) not in saved_ids and _may_be_diffable(live)}
