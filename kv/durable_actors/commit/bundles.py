@@ -7,6 +7,8 @@ other's words. So the chat is stored in two keys:
     b/0     index, a/user, a/tokens, a/turns
     b/1     t/0/0, t/0/1, ... t/0/6
 
+The *index* lists the attributes, "a/user" is the pickle of `self.user`, and "t/0/1" is an entry of table 0.
+
 A path is in exactly one bundle, or has a key of its own (`_choose_bundle`). A commit rewrites each bundle in which a
 path has changed, so a removed value leaves the store with that commit.
 
@@ -15,6 +17,9 @@ zlib compresses differently. Staging, copies and deletions see only keys, and kn
 
 A small state, such as a counter's, has no bundles. The first commit that finds the state larger *converts* it: that
 commit bundles all paths, and raises the manifest's format, so that an earlier release rejects the state.
+
+A full store still takes a commit that does not grow the state, out of the *overdraft*: some space beyond the quota.
+`Bundles.growth_bytes` decides what counts as growth when values are compressed.
 """
 
 from __future__ import annotations
@@ -73,8 +78,8 @@ COMPRESSIBLE_RATIO_MAX: Final = 7 / 8
 JITTER_BYTES_MIN: Final = 64
 JITTER_SHARE: Final = 0.02
 JITTER_BYTES_MAX: Final = 1024
-"""Even `count += 1` can lengthen a bundle, and such a call must succeed in a full store. So a commit may add this share
-to the bundles that it replaces, within these bounds, without counting as growth."""
+"""Even `count += 1` can lengthen a bundle, and such a call must succeed in a full store. So a commit may add
+`JITTER_SHARE` to the bundles that it replaces, within these bounds, without counting as growth."""
 LEVEL: Final = 6
 CHUNK_LEVEL: Final = 1
 """zlib's fastest level, because one commit may write thousands of chunks."""
@@ -158,7 +163,8 @@ def _is_small_attribute(path: str, size_bytes: int) -> bool:
 
 
 def _table_of(path: str) -> str | None:
-    """Returns "t/0" for the entry "t/0/5". None: the path is no entry, or is a page, which has 32 entries already."""
+    """Returns "t/0" for the entry "t/0/5". None: the path is no entry, or is a *page*: one value that holds 32 entries
+    already (state/changes/pages.py)."""
     table, _, entry = path.rpartition("/")
     return table if path.startswith(TABLES) and not entry.startswith(PAGE) else None
 
@@ -200,7 +206,8 @@ def _size_bytes(value: object) -> int:
 
 
 def _repeated_bytes(value: object) -> int:
-    """Estimates what a list of chunks saves by naming one chunk several times, as for an array of zeros."""
+    """A large value's path holds a list of the value's chunks. Estimates the bytes that such a list saves by naming one
+    chunk several times, as for an array of zeros."""
     if type(value) is not list:
         return 0
     distinct_chunks = set(map(str, value))
@@ -227,7 +234,8 @@ class AttributesUpdate:
     converts: bool = False
     """Whether these are the state's first bundles."""
     removals_growth_bytes: int = 0
-    """By how much those bundles grow that only lose paths, as when the other paths repeated a removed one."""
+    """The growth of the bundles that only lose paths. Such a bundle can compress worse than before, if its other values
+    repeated the removed one. `Bundles.growth_bytes` does not count this growth."""
 
     def writes(self, keys: ActorKeys, manifest: ActorManifest) -> Changes:
         """Returns the writes by key. `manifest`: the state's manifest as of this commit, apart from its format."""
@@ -274,7 +282,8 @@ class Bundles:
         return values
 
     def forgo_conversion(self) -> None:
-        """Leaves a state that has no bundles without them, until its next load."""
+        """Leaves a state that has no bundles without them, until its next load. A start calls this if the store is too
+        full for the conversion."""
         self._convertible = None
 
     def count_touched(self, changes: Changes) -> int:
@@ -340,8 +349,8 @@ class Bundles:
                 update.bundles[next(new_names)] = part
 
     def _choose_bundle(self, path: str, value: object) -> str | None:
-        """Returns the name of the bundle for this value. For a new bundle, returns the path or its table instead.
-        None: the value is not bundled.
+        """Returns the name of the bundle for this value. A new bundle gets its name only in `_repack`, so a stand-in is
+        returned: the table for an entry, such as "t/0", and otherwise the path. None: the value is not bundled.
 
         The small attributes share bundles, and so do the entries of one table. Any other path is alone in its bundle.
         So `self.tokens += 1` does not compress a history again."""

@@ -12,10 +12,12 @@ again.
 
 One commit is in flight at a time. A lone caller makes the commit in its own thread (`wait`). Otherwise a background
 thread commits until the queue is empty, and before each commit waits briefly for further calls (gathering.py). The
-objects of a `CommitGroup` share one such thread for their small commits.
+entities of a host share one such thread, their `CommitGroup`, which sends the small commits of many entities together
+(entities/host/group_commit.py).
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
-of a commit writes anything, that check is the whole commit. Under a lease, a read needs no check (lease.py).
+of a commit writes anything, that check is the whole commit. For a short time after a successful check, the *lease*, a
+read needs no further check (lease.py).
 
 A call's *ending* is its result or exception. With write-behind, a call may be answered before its commit. The committer
 then tracks the time of the oldest such answer (`answered_s`), and reports if such calls are lost (`on_loss`).
@@ -64,7 +66,7 @@ class StateCheckpoint:
     growth_bytes: int = 0
     """How much larger the changes make the attributes; negative for smaller."""
     items: list[Outgoing] = field(default_factory=list)
-    """The items from `kv.enqueue`, and the changes of keys outside the state."""
+    """The items from `kv.enqueue`, and the changes of keys outside the state, such as the messages of `kv.send`."""
     endings: dict[str, RecordedEnding] = field(default_factory=dict)
     """The endings to record, by the call's id."""
     authors: set[ActorCall] = field(default_factory=set)
@@ -93,8 +95,8 @@ class StateCheckpoint:
     def counts_as_change(self) -> bool:
         """Whether the checkpoint shows that the state is still in use (`ActorHead.changed_s`).
 
-        A changed attribute always counts. Otherwise timers do not count, and neither do streams that only read, because
-        such work continues although the state is no longer used."""
+        A changed attribute always counts. Otherwise timers do not count, and neither do *streams* (calls of generator
+        methods) that only read, because such work continues although the state is no longer used."""
         if self.changes:
             return True
         for author in self.authors:
@@ -113,7 +115,8 @@ class StateCheckpoint:
         return any(isinstance(item, KeyChange) and item.key == key for item in self.items)
 
     def blame(self, failure: Exception) -> None:
-        """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
+        """Gives the error to the calls that have caused it. If the only author is background work, such as a task that
+        has outlived its call, the call that waits for this checkpoint gets the error.
 
         With write-behind, one dirty check may cover several calls (`sharing.has_happened`), and cannot tell which of
         them has made the rejected change. Those calls get no error here. Each runs again with a dirty check of its own,
@@ -183,7 +186,8 @@ class Committer:
         self.is_closed = False
         """Whether the object's memory no longer matches the store, so that no further checkpoint is accepted."""
         self.has_head_changed = False
-        """Whether the committer was closed because the head had changed."""
+        """Whether the committer was closed because the head had changed. calls/lifecycle.py then warns that the state
+        was replaced."""
         self.on_loss: Callable[[Exception | None], None] = lambda _: None
         """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
         self.answered_s: float | None = None
@@ -226,9 +230,11 @@ class Committer:
         return any(checkpoint.changes for checkpoint in self._queue.copy())
 
     def expects_rejection(self) -> bool:
-        """Whether a commit is at risk of being rejected, which would also undo the calls that end now. The risk exists
-        if the store was full at the last commit of records, or if a waiting checkpoint has `items`: the queue that
-        `kv.enqueue` adds to may be full."""
+        """Whether a commit is at risk of being rejected, which would also undo the calls that end now. If so,
+        write-behind answers no call early.
+
+        The risk exists if the store was full at the last commit of records, or if a waiting checkpoint has `items`: the
+        queue that `kv.enqueue` adds to may be full."""
         if self._is_store_full:
             return True
         if not self._queue:
@@ -290,8 +296,9 @@ class Committer:
         neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
         once.
 
-        An entity that has only read its state has not taken the head yet, so an earlier instance's delayed commit may
-        still apply. No answer may leave until the head is taken, even with `is_stale`."""
+        There is one exception. An entity may load its state without writing the head (`has_begun` is False). A delayed
+        commit of the entity's previous host could then still apply, and make the loaded state outdated. So no answer
+        may leave until the head is written, even with `is_stale`."""
         if is_stale and not self.current.has_begun:
             is_stale = checkpoint.call is not None and checkpoint.call.is_internal  # such a call answers nobody
         with self._lock:
@@ -502,7 +509,8 @@ class Committer:
         try:
             return write_with(self._remembered.prepare(endings, time.monotonic()))
         # Calls that do not grow the state must succeed in a full store, although their commit may take space: for the
-        # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft.
+        # ids, a diff or staged values. So try again without the results, and let such a commit use the overdraft, which
+        # is some space beyond the quota.
         except StoreFull:
             pickles_growth_bytes = sum(checkpoint.growth_bytes for checkpoint in checkpoints)
             growth_bytes = self._bundles.growth_bytes(attributes, pickles_growth_bytes)
@@ -549,6 +557,8 @@ class Committer:
         self.current.meter.committed(measurement)
 
     # -- for a `CommitGroup` that has the duty to commit --------------------------------------------------------------
+    # After `_hand_over`, the group's thread calls `prepare_small`, and sends the result. If the store has applied that
+    # commit, the thread calls `finish_small`. In every other case, the thread calls `commit_alone`.
 
     def prepare_small(self) -> SmallCommit | None:
         """Returns the next commit for the group to send, or None if that commit has to be made alone. The checkpoints
@@ -601,8 +611,9 @@ class Committer:
             self._hand_over()
 
     def _was_applied(self, sent: SmallCommit) -> bool:
-        """Returns whether a group's commit was applied, if that was a write with an unknown outcome. Otherwise raises
-        the commit's failure, as `CurrentInstance.write` or `compare` would."""
+        """Handles the `failure` of a commit that the group has sent. If the commit has written something and its
+        outcome is unknown, asks the store, and returns whether the commit was applied. Otherwise raises the failure, as
+        `CurrentInstance.write` or `compare` would."""
         # A `BodyEnding` raises the failure without a reference cycle, which would keep the discarded object.
         ending = BodyEnding(failure=sent.failure)
         sent.failure = None

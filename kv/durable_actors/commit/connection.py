@@ -32,6 +32,7 @@ class StoreConnection:
     """The connection of one durable actor. Objects that share a process use a subclass. Thread-safe."""
 
     group: CommitGroup | None = None
+    """None: the object sends its commits itself."""
 
     def __init__(self, settings: DurableSettings) -> None:
         """Raises what `kv.connect` does."""

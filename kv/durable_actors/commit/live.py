@@ -17,6 +17,10 @@ kinds of code need more than the rule above:
 
 If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store. A
 discarded object queues no further checkpoint.
+
+`_autosave` also saves the value of an `ObjectRef` in the state once its task has ended (`_save_ready_references`).
+`LiveObject` tells other modules which tasks and threads still use the object (`is_idle`, `has_resources`,
+`starters`).
 """
 
 from __future__ import annotations
@@ -102,6 +106,7 @@ class LiveObject:
         )
         self.is_discarded = False
         self._id_keys = IdKeyCheck()
+        """Warns of keys such as `id(job)`, which mean nothing after a load."""
         self.has_neighbours = False
         """True for an entity, which shares its process with other entities. Those may rely on a task that this object
         has started, so `discard` then cancels fewer tasks."""
@@ -118,11 +123,14 @@ class LiveObject:
         self.running: Final[set[ActorCall]] = set()
         """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
-        """The nested async `once` methods that are running, by id."""
+        """For calls/nested.py: the running `kv.once` methods that another method has invoked, by id. A second
+        invocation with that id waits for the event, which is set when the first has ended."""
         self.on_outgoing: Callable[[Outgoing], None] = lambda _: None
-        """Called with each item of `enqueue`."""
+        """Called with each item of `enqueue`. So messages/own_messages.py learns of messages to the object itself."""
         self.outgoing_errors: Final = weakref.WeakSet[BaseException]()
-        """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code."""
+        """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code. Unlike other
+        exceptions, such an error undoes the call that it ends (`undo`): a transfer that cannot send its credit must not
+        keep its debit."""
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
@@ -180,11 +188,12 @@ class LiveObject:
         self.scheduler.cancel_all(self.constructor, has_neighbours=self.has_neighbours)
 
     def make_ordinary(self) -> None:
-        """Lets the methods of this discarded object run as in the plain class, and lets reference counting free it.
+        """Lets the methods of this discarded object run as in the plain class, and lets reference counting free it. A
+        host calls this when it deactivates an entity, before `__ray_shutdown__` (entities/host/deactivation.py).
 
         The user's attributes may lead to the scheduler, through a task's context, and to the codec, through a table.
-        So from now on these two refer back only weakly. A call that is still open holds this `LiveObject`, and so
-        notices nothing."""
+        Both refer back to the user's object, which makes a cycle. So from now on they refer back only weakly. A call
+        that is still open holds this `LiveObject`, and so notices nothing."""
         del _BY_ID[id(self.actor)]
         live = weakref.ref(self)  # not to the actor, whose class may have `__slots__`
 
@@ -232,13 +241,15 @@ class LiveObject:
         return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
 
     def starters(self) -> set[ActorCall]:
-        """Returns the calls that have started the tasks and threads which use the object now. Any thread may ask."""
+        """Returns the calls that have started the tasks and threads which use the object now, so that calls/watchdog.py
+        can warn of work that nothing would restart. Any thread may ask."""
         known = {thread.ident for thread in self._threads.running}
         pooled = [call for thread, call in self._pool_starters.copy().items() if thread not in known]
         return {*self.scheduler.task_starters(), *self._threads.starters(), *pooled}
 
     def has_held_lock(self) -> bool:
-        """Whether a `threading` lock is held: one that the last dirty check has met, or a transient attribute."""
+        """Whether a `threading` lock is held: one that the last dirty check has met, or a transient attribute. If so, a
+        sync method keeps the actor's mutex while it waits for a commit (calls/progress.py)."""
         return self._primitives.has_met_held_lock or any(map(is_held, all_attributes(self.actor).values()))
 
     # -- who has changed what -----------------------------------------------------------------------------------------
@@ -336,8 +347,9 @@ class LiveObject:
         return bool(changes)
 
     def take_measured(self, tracker: ChangeTracker, authors: set[ActorCall]) -> Changes:
-        """Returns the changes since the last dirty check, and adds their growth to the next checkpoint. In a recorded
-        run, charges their cost to the authors."""
+        """The pickling and comparing of a dirty check, which a start uses too. Returns the changes, and adds their
+        growth to the next checkpoint. If the run is recorded for analysis, charges the check's time and bytes to the
+        authors."""
         began_s = time.perf_counter()
         attributes = self.attributes()
         changes = tracker.take(self.made_again.tasks.with_cancellations(attributes), authors)
@@ -362,8 +374,9 @@ class LiveObject:
     def _save_ready_references(self) -> None:
         """Saves the values of the state's `ObjectRef`s that have become ready, in a second dirty check.
 
-        Such a value is a change by background work. In the first dirty check, a call that merely waits would have
-        become its author."""
+        Suppose that `self.ref` becomes ready while call A merely waits. If the first dirty check saved the value, A
+        would be its author and get a partial record, so A's retry after a crash would raise `Interrupted`. The second
+        dirty check attributes the value to background work instead."""
         everywhere = self._is_poll_due
         self._is_poll_due = False
         if self.codec.references.poll(everywhere=everywhere):
@@ -468,6 +481,7 @@ class LiveObject:
         self.unsent.endings[call_id] = ending
 
     def enqueue(self, item: Outgoing) -> None:
+        """Adds a write outside the state, such as a queue item or a message, as a change of the running call."""
         self._note_own_change()
         self.unsent.items.append(item)
         self.on_outgoing(item)
@@ -480,14 +494,15 @@ class LiveObject:
 
     def undo(self, call: ActorCall, failure: Exception) -> None:
         """Discards the object if the running call has changes that no checkpoint holds. The call then gets the error,
-        as if its commit had been rejected."""
+        as if its commit had been rejected. `failure`: one of `outgoing_errors`."""
         self.find_changes(call)
         if call in self.unsent.authors and not self.is_discarded:
             StateCheckpoint(authors={call}).blame(failure)
             self.committer.close(failure)
 
     def is_changing_key(self, key: str) -> bool:
-        """Whether a change that is not committed yet writes or removes this key outside the state."""
+        """Whether a change that is not committed yet writes or removes this key outside the state. A delivery asks this
+        about its message's key (messages/delivery.py)."""
         return self.unsent.changes_key(key) or self.committer.changes_key(key)
 
     def objection_to_answer(self, call: ActorCall) -> Exception | None:
@@ -528,7 +543,8 @@ class LiveObject:
             self._author = None
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
-        """Puts all changes up to the last dirty check into the committer's queue."""
+        """Puts all changes up to the last dirty check into the committer's queue. `waiting`: the call that will wait
+        for the commit. `is_stale`: as in `end_call`."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
         checkpoint.number = self.current.meter.next_checkpoint

@@ -1,8 +1,11 @@
 """Computes by how much a commit's messages and queue items grow the store.
 
 For example, a session sets its timer "idle" again at each call. The new timer replaces the stored timer, so the store
-does not grow, and a full store has to accept the call. An object does not know the sizes of its stored timers. So
-this module reads them, which the committer asks for only after a full store has rejected the commit.
+does not grow, and a full store has to accept the call. An object does not know the sizes of its stored timers. So this
+module reads those sizes from the store.
+
+committer.py asks only after a full store has rejected a commit. If the commit grows nothing in sum, its second try may
+exceed the quota.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Lets a deletion, a copy or a clean-up replace a state whose actor may be answering reads under its lease (lease.py).
 
 For example, `kv.delete_durable` removes a state while the actor's process (its *instance*) is running. The instance
-must not answer a read from the old state afterwards. So the process that deletes (the *writer*, an `OutsideWriter`)
-stops the instance for a moment, without ending it:
+must not answer a read from the old state afterwards. But during its *lease*, a short time after each check of the
+store, the instance answers reads from memory. So the process that deletes (the *writer*, an `OutsideWriter`) stops the
+instance for a moment, without ending it:
 
 1. The writer adds a mark to the *head*, the key that names the instance (owner.py). The instance can now neither commit
    nor renew its lease. The marked head still names the instance, so the instance does not conclude that a successor has
@@ -43,11 +44,11 @@ ABANDONED_S: Final = 5.0
 """Seconds after which an unchanged mark is taken for that of a dead writer."""
 POLL_S: Final = 0.02
 INTERFERENCE: Final = (Conflict, VersionMismatch)
-"""The errors of an `OutsideWriter` whose commit was not applied, because someone else has written first."""
+"""The errors of an `OutsideWriter` whose commit was not applied, because another process has written first."""
 
 
 class HeadReader:
-    """Reads a state's head and manifest at one moment, for someone who is about to take or to mark the head."""
+    """Reads a state's head and manifest at one moment, for a process that is about to take or to mark the head."""
 
     def __init__(self, store: Client, key: str, abandoned_s: float = ABANDONED_S) -> None:
         self._abandoned_s = abandoned_s

@@ -29,8 +29,11 @@ So a new instance replaces the running one, but a running instance never replace
 An entity may read its state first, and take the head with its first commit (`assume`). That commit requires the version
 that the read has found, so it applies only if the state is still the one that was read. It leaves the manifest alone.
 
-Each request that finds the head unchanged gives the instance a short lease, and each take waits for the lease of the
-previous holder (lease.py).
+Each request that finds the head unchanged gives the instance a short *lease*, during which the instance answers reads
+without asking the store. So after taking the head, an instance changes nothing until the previous holder's lease has
+ended (lease.py).
+
+If a commit gets no answer, the head also shows whether that commit was applied (`settle_unknown_commit`).
 
 The calls block, and one thread at a time makes them: the one that loads, and afterwards the one that commits.
 """
@@ -304,8 +307,11 @@ class CurrentInstance:
             self._earlier_leases_end_s = self._timing.now_s() + self._timing.wait_s
 
     def assume(self, head: Versioned[Any]) -> None:
-        """Lets the next write take this head, which was read at the same moment as the state. Until then an earlier
-        instance's delayed commit may still apply, so `compare` writes too. Only for a state without leases."""
+        """Replaces `take` for an entity that has read its state and this `head` at one moment (`Loader.load_at_once`).
+        Writes nothing: the next commit requires this head's version, and so takes the head.
+
+        Until then, an earlier instance's delayed commit may still apply. So even a call that only reads has to write
+        the head (`compare`). Nothing here waits for an earlier lease, so use this only for a state without leases."""
         self._last_applied = head
 
     def _note_applied(self, head: Versioned[Any]) -> None:
@@ -341,7 +347,10 @@ class CurrentInstance:
 
     def compare(self) -> None:
         """Reads the head, and raises `HeadChanged` unless it is this instance's last write. Raises the errors of a
-        read. After `assume`, writes the head instead. A caller need not learn whether that write has applied."""
+        read.
+
+        If the head is not taken yet (`assume`), writes the head instead. That write changes no state, so an unknown
+        outcome is raised, and need not be settled."""
         if not self.has_begun:
             self._commit_if(self._if_head_unchanged(), self._next_head(), {})
             return
@@ -375,7 +384,8 @@ class CurrentInstance:
         self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing] = (), *, may_overdraw: bool = False
     ) -> None:
         """Commits the changes and the `outgoing` ones, provided that the head is still this instance's last write.
-        `may_overdraw`: whether the commit may exceed the store's quota by the overdraft.
+        `may_overdraw`: whether the commit may exceed the store's quota by the *overdraft*, a margin for commits that do
+        not grow the state.
 
         Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
         `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
@@ -409,8 +419,9 @@ class CurrentInstance:
                 # The commit was not applied, and never will be. So send it again.
 
     def prepare(self, changes: Mapping[str, Any], outgoing: Sequence[Outgoing]) -> tuple[str | None, EncodedCommit]:
-        """Returns what `write` would send, or without any changes what `compare` would, for a caller that sends it
-        itself. The first element is the head's value in that commit, if any. `outgoing` has no queue items."""
+        """Returns what `write` would send, or without any changes what `compare` would, so that a host can send the
+        commits of many entities together. The first element is the head's value in that commit; None: the commit only
+        compares. `outgoing` has no queue items."""
         if not (changes or outgoing) and self.has_begun:
             return None, EncodedCommit(list(self._if_head_unchanged().items()))
         versions = self._if_head_unchanged() | _conditions(outgoing)

@@ -15,7 +15,9 @@ A call is remembered in up to three places, all under one key prefix, the record
 Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
 `keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
 
-Calls are remembered by id and never by a highest number, because Ray repeats them in any order.
+Calls are remembered by id and never by a highest number, because Ray repeats them in any order. The id is usually Ray's
+task id. A call of a `kv.once` method (a *`once` call*) takes its id from its arguments instead, so a caller can repeat
+it too. The code recognises such a call by `ending.arguments is not None`.
 
 Time here is the actor's *age*: the sum of the times for which the actor's processes (*instances*) have run. An earlier
 instance counts up to the last record that it has committed. So no wall clocks are compared, and time in which the actor
@@ -72,6 +74,7 @@ class RecordsUpdate:
     reserve: dict[bytes, RecordedEnding] | None = None
     """The new content of the reserve, if the endings go there instead of into records."""
     is_for_full_store: bool = False
+    """Whether `prepare_for_full_store` has made this update, so that no result is stored."""
     large_calls: Changes = field(default_factory=dict)
     """The part of `changes` that `LargeCalls` has prepared."""
 
@@ -92,6 +95,7 @@ class _Records:
         self.call_count -= len(record.endings)
 
     def drop_newest(self) -> None:
+        """For an entity, which may rewrite its newest record (entities/host/expiring_calls.py)."""
         record, _ = self._records.pop()
         self.call_count -= len(record.endings)
 
@@ -184,7 +188,8 @@ class RememberedCalls:
         records of the `once` calls."""
         self._remember_loaded(found)
         self.repairs: Final = self._find_repairs(stored)
-        """What the start has to write, by path: it removes results that no record uses, and a reserve's padding."""
+        """What the start has to write, by path: it removes results that no record uses, and the zeros with which
+        releases 1.x padded the reserve."""
 
     def _remember_loaded(self, found: list[CallsRecord]) -> None:
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
@@ -227,8 +232,9 @@ class RememberedCalls:
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
-        # The reserve comes first. A resumable call may have a partial record, and then have ended in a full store. That
-        # older record would let the call run again.
+        # The reserve comes first. A `kv.resumable` call runs again if its retry finds a partial record. Suppose that
+        # such a call has committed a partial record, and has then ended in a full store. Only the reserve shows that
+        # the call must not run again.
         if self._reserve:
             found = self._reserve.get(hash_of(call_id))
             if found is not None:

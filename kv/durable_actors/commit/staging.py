@@ -97,7 +97,8 @@ def apply_changes(stored: dict[str, Any], changes: Changes) -> None:
 
 
 def in_steps(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
-    """Splits the changes into parts that each fit into a commit."""
+    """Splits the changes into parts that each fit into a commit. In the names of this file, a `step` is one such part,
+    and not one of the three numbered steps."""
     step: Changes = {}
     size_bytes = 0
     for key, value in changes:
@@ -124,8 +125,8 @@ def write_atomically(
     current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
 ) -> None:
     """Commits changes of any size and the `items`, all or nothing, provided that this process still owns the state.
-    `may_overdraw`: see `CurrentInstance.write`. Raises `HeadChanged`, or an `OperationError` after which the change has
-    not taken effect."""
+    `items`: the writes outside the state. `may_overdraw`: whether the commits may exceed the store's quota. Raises
+    `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
     if probing.probe is not None:  # only in a crash test, which kills the process just before or after a commit
         probing.probe.before_commit()
     _write(current, area, changes, items, may_overdraw=may_overdraw)

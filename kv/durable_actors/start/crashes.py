@@ -144,6 +144,7 @@ class CrashHistory:
             timers.run_later(None, STABLE_AFTER_S, end_series)
 
     def note_load(self) -> None:
+        """Called after a start that would have rejected the state of another job. Later starts skip that check."""
         with self._lock:
             self.has_loaded = True
             self._save()
@@ -221,6 +222,7 @@ class CrashHistory:
                 self._save()
 
     def note_loss(self, cause: str) -> None:
+        """Keeps the reason why write-behind has lost answered calls, for `take_loss` in this or a later process."""
         with self._lock:
             self.loss = cause[:CAUSE_LENGTH_MAX]
             self._save()

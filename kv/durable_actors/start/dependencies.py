@@ -71,6 +71,7 @@ class Dependencies:
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""
     on_build_failed: Callable[[Exception], None] = lambda _: None
-    """Called with the error of a build that a call has asked for, unless the store is missing or has another owner."""
+    """Called with the error of a build that a call has asked for, unless the store is missing or has another owner. A
+    *build* runs `__init__`, and loads the state (starting.py)."""
     before_call: Callable[[], None] = lambda: None
     """Called when a call arrives, before anything else is done for that call."""

@@ -7,8 +7,8 @@ nothing, and runs the check all the same, so that the user learns of a holder be
 
 A *part* of an attribute is its value, or any object that is saved with that value. `HolderSearch.find` lists the parts
 of the replaced attributes, and walks from each possible holder to see whether it reaches a mutable part. The unsaved
-attributes, the tasks and the threads are known. A callback could be anywhere, so `_callbacks` first compares reference
-counts, and searches the whole process only if a part has a reference from outside the state.
+attributes, the tasks and the threads can simply be listed. A callback could be anywhere, so `_callbacks` first compares
+reference counts, and searches the whole process only if a part has a reference from outside the state.
 """
 
 from __future__ import annotations
@@ -160,7 +160,10 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
     1. Find the parts to which something outside the state refers. Usually there are none.
     2. Search the whole process for callbacks that hold such a part. That takes some milliseconds.
     3. Drop the callbacks that belong to the attributes themselves, and so are replaced with them. The rule for that
-       depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value."""
+       depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value.
+
+    For example, after `atexit.register(self.items.clear)` the list has a reference that the state does not explain.
+    Step 2 finds the bound method `clear`. No attribute reaches that method, so the list is returned."""
     attribute_ids = set(map(id, created.values()))
     argument_ids = set(map(id, arguments))
     referenced_ids = _unexplained(actor, created, parts) - argument_ids

@@ -10,6 +10,9 @@ The queues, events and locks of threads are not replaced, but filled in place (s
 A *part* of an attribute is its value, or any object that is saved with that value. A *primitive* is a queue, event or
 lock of threads. An *original* is a primitive that `__init__` has put directly into an attribute, as in `self.jobs =
 queue.Queue()`. A thread may already be waiting on an original, so the load keeps that very object.
+
+`StateInstaller` also copies the arguments of `__init__` that have become part of the state (`detached`), replaces saved
+handles of dead actors (`revived`), and warns of an entity's placement groups and of tasks that nothing restarts.
 """
 
 from __future__ import annotations
@@ -150,12 +153,13 @@ class StateInstaller:
     # -- any other start ----------------------------------------------------------------------------------------------
 
     def try_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
-        """Raises what `install_saved` would, and changes nothing. `__setstate__` is not tried: it may start work."""
+        """Raises what `install_saved` would, and changes nothing. `__setstate__` is not tried: it may start work. A
+        start calls this before it takes the state from another actor or class version."""
         if not self._has_setstate:
             attributes = self._with_originals(attributes, tracker)
             tracker.take(attributes)
-            new = self._not_replaced(attributes)
-            self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
+            kept = self._not_replaced(attributes)
+            self._require_released(_without(self.created.attributes, kept), _without(attributes, kept), is_restart=True)
 
     def revived(self, attributes: dict[str, Any]) -> dict[str, Any]:
         """Returns the saved attributes, with each handle of a dead actor replaced by the live handle that `__init__`
@@ -178,11 +182,11 @@ class StateInstaller:
             if kind_of(part) is TypeKind.HANDLE or releases_something(part)
         ]
         attributes = self._with_originals(attributes, tracker)
-        new = self._not_replaced(attributes)
+        kept = self._not_replaced(attributes)
         self._set(attributes)
-        self._require_released(_without(created, new), _without(live.attributes(), new), is_restart=True)
+        self._require_released(_without(created, kept), _without(live.attributes(), kept), is_restart=True)
         if not self._has_setstate:
-            self._warn_of_ended_work(_without(attributes, new))
+            self._warn_of_ended_work(_without(attributes, kept))
 
     def _warn_of_ended_work(self, loaded: dict[str, Any]) -> None:
         """Warns of each attribute that held a task or a thread, which a load gives back as ended.

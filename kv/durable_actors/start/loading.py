@@ -62,9 +62,11 @@ class StoredState:
     """The stored values of the attributes, by path: the key without its generation, such as "a/count". The
     `Loader` leaves bundles unopened (commit/bundles.py)."""
     records: dict[str, Any]
-    """The stored records of past calls, by path. The paths under `DELETED` are those of deleted states."""
+    """The stored records of past calls, by path. The paths under `DELETED` hold the ids of an entity's calls from
+    before its deletion (entities/deletion.py)."""
     is_replaced: bool
-    """Whether the state is missing, or a deletion or a copy was the last to write its head."""
+    """Whether the state is missing, or a deletion or a copy was the last to write its head. The records of this actor's
+    earlier calls may then be gone (`CurrentInstance.may_lack_records`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,8 @@ class _Admission:
     """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
     committed_s: int
     changed_s: int
-    """The two times of `ActorHead`. The start writes the same times back into the head."""
+    """The times of the state's last commit and last change (`ActorHead`). The start writes the same times back into the
+    head."""
     is_replaced: bool
     """The value for `StoredState.is_replaced`."""
 
@@ -150,7 +153,8 @@ class Loader:
     def load_at_once(self) -> StoredState | None:
         """Returns the state without taking the head, which the first commit then does. Raises what `admit` does.
 
-        Returns None if `load` is needed: the connection offers no such read, or the state needs more than reading."""
+        Returns None if `load` is needed: the connection offers no such read, or the state is missing, is too large, has
+        another class or version, has just been deleted or copied, or has keys to clean up."""
         keys = self.current.keys
         found = self.current.connection.read_at_once(keys)
         if found is None or keys.head not in found or keys.manifest not in found:
@@ -217,8 +221,9 @@ class Loader:
             self.current.write(step)
             apply_changes(stored, step)
         leftovers = self._fill(state, stored)
-        # The leftovers may belong to a copy that is still being written. Removing the copier's guard key with them
-        # makes that copy fail, instead of completing with keys missing (admin/copying.py).
+        # The leftovers may belong to a copy that is still being written. Each commit of that copy compares the guard
+        # key. So removing the guard key too makes the copy fail, instead of completing with keys missing
+        # (admin/copying.py).
         for step in in_steps((key, MISSING) for key in leftovers):
             self.current.write(step | {keys.guard: MISSING})
         return state

@@ -7,8 +7,8 @@ that value by the saved 7. The steps, in `ObjectBuilder._give_state`:
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
 3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
 4. Give the object its saved attributes, if any (installing.py). Only now may `__setstate__` run: it can start threads.
-5. Wait for the rest of the previous process's lease (commit/lease.py). Commit what has changed, with the class's
-   version.
+5. Wait for the rest of the previous process's *lease*, the short time in which that process may still answer reads from
+   memory (commit/lease.py). Commit what has changed, with the class's version.
 
 An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
 prefixes (layout.py). Step 5 commits the result of a dirty check, which pickles the attributes and compares them with
@@ -89,7 +89,8 @@ class Construction:
 
 
 class ClassFailed(Exception):
-    """`__init__` or `__setstate__` has raised `failure`, or has created a state that cannot work."""
+    """`__init__` or `__setstate__` has raised `failure`, or has created a state that cannot work. By this wrapper,
+    calls/lifecycle.py tells the class's failures from those of the load."""
 
     def __init__(self, failure: Exception, *, has_state: bool) -> None:
         self.failure = failure
@@ -123,6 +124,7 @@ class ObjectBuilder:
         """Whether a failed build has left resources behind: threads, tasks or child actors that `__init__` had started.
         `__init__` must then not run again in this process."""
         self._has_loaded = False
+        """Whether a build of this instance has read the state, or has begun to take the head (`_load`)."""
         self._has_reported = False
         """Whether a build of this process has come as far as `_report`, which logs only once."""
         self.is_closed = False
@@ -260,7 +262,8 @@ class ObjectBuilder:
             with _blaming_the_class(has_state=True):
                 installer.try_saved(attributes, tracker)
         except (MigrationFailed, ClassFailed) as failure:
-            # A `migrate` function that needs the object itself cannot be tried, and runs to its end only in step 4.
+            # In a trial, a placeholder stands for the user's object wherever a saved value refers to that object. A
+            # `migrate` function that fails on the placeholder is not at fault, and runs to its end only in step 4.
             if not is_due_to_placeholder(failure):
                 raise
 
@@ -279,7 +282,8 @@ class ObjectBuilder:
                 tracker.load(saved, in_place=installer.in_place)
             attributes = fit(saved, installer.created, manifest, self._settings, codec.actor)
             if migrates:
-                # Pickle only to raise if the result cannot be saved. So any number will do for a table.
+                # Pickle only to raise if the result cannot be saved. The pickle names each `kv.Table` by a number, and
+                # is dropped, so any number will do.
                 codec.dump(attributes.values(), lambda _table: 0)
         except OUTAGES:
             raise
@@ -344,10 +348,11 @@ class ObjectBuilder:
             loader.admit()
 
     def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> tuple[StoredState, Bundles]:
-        """Returns the state with its bundles opened, and those bundles.
+        """Steps 2 and 3. Returns the state with its bundles unpacked, and those bundles. A *bundle* is one key that
+        holds several of an entity's values, compressed (commit/bundles.py).
 
-        Only the first load may skip taking the head, and leave that to the first commit. If every load did so, another
-        busy instance could change the head before each commit, and a call would run again for ever."""
+        Only an entity's first load may skip taking the head, and leave that to the first commit. If every load did so,
+        another busy instance could change the head before each commit, and a call would run again for ever."""
         loader = self._loader()
         stored = None if self._has_loaded else loader.load_at_once()
         self._has_loaded = True
@@ -399,7 +404,11 @@ class ObjectBuilder:
         calls: RememberedCalls,
         has_new_fields: bool,
     ) -> Changes:
-        """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
+        """Step 5: commits what the start has changed. If the store is full, may return the `changes` unwritten, and
+        they are committed with the object's next change (`LiveObject.open`).
+
+        A *conversion* moves the values of an entity into their first bundles. `has_new_fields`: whether the load has
+        given a default to a field that the class of a saved object has gained."""
         assert self.current is not None
         # Wait even if this start writes nothing. Every write waits by itself, but with write-behind a call answers
         # before its write, and so could show a change while the previous process still has its lease.

@@ -67,12 +67,13 @@ def chosen_key(
 
 
 class StateSuccession:
-    """The rules for a state that belongs to no Ray actor, such as an entity's. Each instance has its own object."""
+    """The rules for a state that belongs to no Ray actor, such as an entity's. Each instance has its own
+    `StateSuccession`."""
 
     actor_id: str = NO_RAY_ACTOR
     """The Ray actor that the head names."""
     cluster: str | None = None
-    """The Ray cluster that a new manifest names."""
+    """The Ray cluster that a new manifest names, by which cleanup.py recognises the states of an earlier cluster."""
     deployment: str | None = None
     """The deployment that a new manifest names."""
     belongs_to_an_actor = False
@@ -103,7 +104,9 @@ class StateSuccession:
         """Called once, after the instance's first start. Blocks."""
 
     def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
-        """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced."""
+        """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced. For
+        example, `__init__` now sets `self.limit = 20` instead of 10, but the saved 10 stays. The subclass for entities
+        overrides this (entities/host/shared_parts.py)."""
 
     def note_state_replaced(self, key: str) -> None:
         """Called when the instance has loaded a state that was restored, deleted or replaced while the instance ran."""

@@ -8,6 +8,9 @@ The *manifest* is the key that names the state's class and version. Its field `i
 each attribute that an earlier `__init__` created. Suppose that `errors` is not among the saved attributes. If `initial`
 lists `errors`, a method has deleted the attribute, and it stays deleted. Otherwise the attribute is new.
 
+The hashes serve a warning. If `__init__` used to set `self.limit = 10` and now sets 20, the saved value still wins, and
+the start says so (`CreatedState.differences`).
+
 If `__init__` now creates a `kv.Table` or a `kv.List` where a plain dict or list was saved, `fit` converts the saved
 one.
 """
@@ -81,8 +84,9 @@ class CreatedState:
     """The attributes that are not in `attributes` because they hold only resources, such as threads. They are not
     saved: each `__init__` makes them again."""
     places: Places
-    """The class at each place inside the attributes that hold a `Table` or a `List`. `fit` warns if the saved state has
-    a plain container where `__init__` has put one of those two (state/warnings/places.py)."""
+    """The class at each place inside the attributes that hold a `Table` or a `List`. A *place* is the way from an
+    attribute to a nested object, as in `self.cache.rows`. `fit` warns if the saved state has a plain container where
+    `__init__` has put one of those two (state/warnings/places.py)."""
 
     @staticmethod
     def of(

@@ -47,7 +47,8 @@ STATE_REPLACED: Final = "the state was restored, deleted or taken over"
 
 
 class WriteBehindInstance(DurableInstance):
-    """The instance of a class with `write_behind_s`."""
+    """Runs the calls of a class with `write_behind_s` in one process. `live` holds the user's object, and is replaced
+    after a failed commit."""
 
     live: WriteBehindObject | None
 
@@ -66,7 +67,8 @@ class WriteBehindInstance(DurableInstance):
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
         """Decides whether the call may share one dirty check with other answered calls (deferring.py). Returns the
-        arguments with which the call can run again if its run is undone; None: no copy is kept.
+        arguments with which the call can run again if its run is undone; None: no copy is kept. `given`: the arguments
+        of this run.
 
         A call that already runs again never shares, so that a dirty check of its own shows whether it is at fault."""
         assert isinstance(live, WriteBehindObject)
@@ -112,7 +114,8 @@ class WriteBehindInstance(DurableInstance):
 
     async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns the object on which a call runs, like the base class. But first waits while an answered call has been
-        uncommitted for longer than `age_s_max`, which limits what a crash can lose. Raises `Timeout`."""
+        uncommitted for longer than `age_s_max` (`write_behind_s` plus 5 s), which limits what a crash can lose. Raises
+        `Timeout`."""
         live = self.live
         if live is not None:
             if live.committer.is_busy and live.unsaved_age_s > live.age_s_max:

@@ -2,7 +2,7 @@
 
 Suppose that 200 calls end within 50 ms. Each call adds its record (its id and result) to the next checkpoint, and
 answers. A timer then runs one dirty check, which pickles the state to find the changes of all 200 calls, and commits
-the checkpoint. These calls share the dirty check, and until the timer runs, that dirty check is owed.
+the checkpoint. These calls *share* the dirty check, and until the timer runs, that dirty check is *owed*.
 
 No checkpoint may hold a call's record without the call's changes, so `checkpoint` first runs any dirty check that is
 owed. A crash therefore loses a call's record and its changes together, and no retry applies a call twice.
@@ -17,9 +17,9 @@ When its method has ended, a call takes one of three paths (`end_call`):
   generator that has changed something, or if answering early is too risky at present (`_admit_answer`).
 
 Suppose that an operator replaces an idle actor's state by a copy, and the actor then gets only reads. The actor would
-notice the copy at its next commit, but it has nothing to commit. So once the actor's lease has expired
-(commit/lease.py), a call runs a dirty check of its own. If that check finds no change, the call compares the head key
-before it answers (`must_check_owner`).
+notice the copy at its next commit, but it has nothing to commit. So the actor trusts its memory only during its
+*lease*, a short time after each commit or comparison of the head key (commit/lease.py). After that, a call runs a dirty
+check of its own. If that check finds no change, the call compares the head key before it answers (`must_check_owner`).
 
 `WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its attributes:
 
@@ -121,7 +121,8 @@ class WriteBehindObject(LiveObject):
 
         A method that lets other calls run before it ends, as at an `await`, may not share. Suppose that such a call
         only waits. The next dirty check would find the earlier calls' changes, count the waiting call as an author, and
-        give it a partial record. After a crash, its retry would then raise `Interrupted` needlessly."""
+        give it a *partial* record, which says that an unfinished call has changed the state. After a crash, its retry
+        would then raise `Interrupted` needlessly."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
         if method.name in self._methods_with_large_results:
@@ -182,8 +183,8 @@ class WriteBehindObject(LiveObject):
         method = call.method
         assert method is not None
         call.close()
-        # A call that has shared a dirty check needs a record even if the bytes stay the same: one call may add an item
-        # that the next call removes.
+        # A call that has shared a dirty check needs a record even if the bytes stay the same. Suppose that A adds an
+        # item, and B removes it. The check finds no change, but a retry of either call must not run again.
         if call.sharing.has_happened:
             is_recorded = True
 
@@ -214,10 +215,10 @@ class WriteBehindObject(LiveObject):
         needs_record = is_recorded or call.has_changed
         if not has_own_dirty_check:
             # The first path: the call gets a record in any case, which the owed dirty check drops again if the call
-            # proves to be a lone read.
+            # proves to be the only one since the last check, and has changed nothing.
             self._owes_dirty_check = True
             self._possible_read = None if needs_record else call.id
-            self._threads.poll(call)
+            self._threads.poll(call)  # notes this call as the starter of any new thread
             self._record_answer(call, method, ending)
         elif needs_record:  # the second path
             self._record_answer(call, method, ending)

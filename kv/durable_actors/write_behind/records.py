@@ -11,7 +11,7 @@ from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCall
 
 
 class WriteBehindCalls(RememberedCalls):
-    """Keeps each record for at least a minute, as long as that makes no more than ten times `keep_calls` records."""
+    """Keeps each record for at least a minute, unless later records already hold ten times `keep_calls` calls."""
 
     _KEEP_S_MIN = 60.0
     _KEEP_FACTOR = 10
