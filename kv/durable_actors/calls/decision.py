@@ -9,7 +9,9 @@ Ray repeats a call after a crash, so a call that arrives may have run before:
     an exception that this process has raised   `RunMethod`, because the repeat is Ray's `retry_exceptions`
     any other                                   `ReplayRecord`
 
-A *partial* record says that a commit holds some of the call's changes, and that the call had not ended by then.
+A *partial* record says that a commit holds some of the call's changes, and that the call had not ended by then. A
+*resumable* method has `@kv.resumable`, the user's permission to run it again on such changes. A *stream* is a call of a
+generator method. A `kv.once` call takes its id from one of its arguments, and not from Ray's task.
 
 A failed commit can also undo a call within one process, and the call then runs again. Such a call is rejected instead
 if its arguments were not copied, or if it has no id and a commit may hold some of its changes.
@@ -94,7 +96,7 @@ def _retries_an_exception(call: ActorCall, record: RecordedEnding) -> bool:
     if call.is_duplicate:
         return False  # the repeat arrived while the first run was open, and so is no reaction to the exception
     # Ray's task id is shared only by retries. But the user chooses the id of a `kv.once` call, and may use it again.
-    is_once_call = call.arguments is not None
+    is_once_call = call.arguments is not None  # the hash of the arguments, which only such a call has
     return call.id is not None and not is_once_call
 
 

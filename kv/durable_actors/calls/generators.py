@@ -57,8 +57,8 @@ class _Driver:
         self._has_begun = False
 
     def _reply(self, reply: BodyEnding) -> Any:
-        """Resumes the coroutine with `reply` as the result of its `emit`, or starts it. Returns what `_step`
-        returns."""
+        """Resumes the coroutine with `reply` as the result of its `emit`, or starts it. Returns the next `_Emitted`,
+        the call's `BodyEnding`, or what the coroutine awaits."""
         sent = reply if self._has_begun else None  # Python starts a coroutine with `send(None)`
         self._has_begun = True
         _SUSPENDED.discard(self._coroutine)

@@ -30,7 +30,10 @@ class CallHooks:
         """Called before `__init__`, if an object has to be built for this call."""
 
     def record_loss(self, process: Process, live: LiveObject, method: Method) -> RecordLoss:
-        """Returns how the record of an earlier run of this call may have been lost, if at all."""
+        """Returns how the record of an earlier run of this call may have been lost, or None if nothing suggests a loss.
+
+        For example, a generator sends three items, its state is deleted with the records, and Ray retries the call. The
+        retry finds no record, although the caller has items of the first run (decision.py)."""
         if method.is_generator and live.current.may_lack_records and process.is_retry():
             return "deleted"
         return None

@@ -15,7 +15,10 @@ its changes in an earlier commit, with a *partial* record, and then runs again o
 
 In the code, `live` is the `LiveObject` that holds the user's object (commit/live.py), `waiter` is the way in which the
 call waits (scheduling/waiting.py), and `measured` collects the call's metrics. A method's body is the user's own code.
-`hooks` has the steps in which an entity's call differs (hooks.py).
+`hooks` has the steps in which an entity's call differs (hooks.py). A process *owns* the state while the head key is
+as that process has last seen it. A call is *open* from its arrival to its end.
+
+The file also rejects a *poison* call: one that has killed the process too often (`_poison_error`, `counting_deaths`).
 
 The safety argument is in docs/internals/design/durable-actors.md.
 """
@@ -245,7 +248,9 @@ class DurableInstance(ObjectLifecycle):
         """Decides what becomes of the call on this object (decision.py), and does that under the mutex. Returns the
         ending, and the checkpoint that has to be committed before the ending may leave. Even a checkpoint without
         changes checks that this process owns the state, because a restore may have undone a record."""
-        # Only a `kv.once` call has `call.arguments`. Its id enters the scope, so that a nested `super().pay(id)` runs.
+        # Only a `kv.once` call has `call.arguments`, a hash. Suppose that such a method `pay(id)` invokes
+        # `super().pay(id)`. With the id in the scope, nested.py runs the inner method as a part of this call, and does
+        # not look for a record.
         once_ids = frozenset[str]() if call.arguments is None else frozenset({str(call.id)})
         with live.scheduler.scoped(Scope(call, None, once_ids)):
             await _begin_first_step(waiter, live, call)
@@ -265,7 +270,7 @@ class DurableInstance(ObjectLifecycle):
                 if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
                 if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
-                    call.note_committed()
+                    call.note_committed()  # sets `call.commit.has_part`, for cases 2 and 3 of `_call`
                 if isinstance(decision, ReplayRecord):
                     return _replayed(live, method, call, decision.record)
                 poison = self._poison_error(call, method.name, has_progress=record is not None)

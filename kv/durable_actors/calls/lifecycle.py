@@ -10,6 +10,9 @@ restarts without a call.
 
 A discarded object may have left threads or child actors behind, and a second `__init__` would start new ones beside
 them. In that case the process exits, and Ray restarts the actor (`_restart_if_resources_remain`).
+
+An *instance* is one durable actor or entity in one process, and outlives the objects that it builds. The *start* is a
+durable actor's first build, in its constructor. Restarts and failed starts are also reported to operators from here.
 """
 
 from __future__ import annotations
@@ -94,7 +97,8 @@ class ObjectLifecycle:
 
     @property
     def head_version(self) -> int:
-        """The head key's version as this instance has last written it, or read it with the state; 0: neither."""
+        """The head key's version as this instance has last written it, or read it with the state; 0: neither. A host
+        compares this version with that of an entity's deletion, to see whether the loaded state is the deleted one."""
         current = self._builder.current
         return 0 if current is None else current.head_version
 
@@ -171,9 +175,10 @@ class ObjectLifecycle:
                     return old  # another call has built it while this call waited
                 await old.committer.drain(waiter)  # the load must follow the discarded object's last commit
             may_have_run = self._may_have_run(call)
-            # A call that may be committed already waits through any outage (`waits`), except for the call that
-            # builds an entity's first object. No records are loaded yet, so every such call may be a repeat, but few
-            # are. That call therefore gives up after `timeout_s`, and fails with an unknown outcome.
+            # Suppose that the store is down, and that an earlier run of this call may be committed. Only the stored
+            # records can tell, so the build waits until the store is back (`waits`).
+            # The exception is the call that builds an entity's first object. No records are loaded yet, so every such
+            # call may be a repeat, but few are. That call gives up after `timeout_s`, with an unknown outcome.
             is_first_object_of_entity = not self._has_started and old is None
             waits = may_have_run and not is_first_object_of_entity
             if not waits and self._outage is not None and self._outage.failed_s > arrived_s:
@@ -202,7 +207,7 @@ class ObjectLifecycle:
 
     def _is_worth_waiting(self, failure: Exception) -> bool:
         """Whether a build that has failed in this way can succeed once the store is back."""
-        if not self.process.has_own_process:  # an ordinary object's caller should not wait for a store that is gone
+        if not self.process.has_own_process:  # an entity or an object outside Ray waits only through an outage
             return isinstance(failure, OUTAGES)
         if not isinstance(failure, NO_STORE):
             return False
@@ -265,6 +270,7 @@ class ObjectLifecycle:
             self._crashes.exit_as_planned()
 
     async def _before_init(self, hooks: CallHooks, waiter: CallWaiter) -> None:
+        """The builder awaits this before each run of the user's `__init__`."""
         hooks.before_init()
         if self._dependencies.before_init is not None:
             await self._dependencies.before_init(waiter)
@@ -306,7 +312,7 @@ class ObjectLifecycle:
         self._crashes.exit_as_planned()
 
     def _adopt(self, live: LiveObject) -> None:
-        """From now on, calls run on this object."""
+        """From now on, calls run on this object. Write-behind extends this method."""
         self.live = live
 
     async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits: bool) -> LiveObject:

@@ -5,7 +5,8 @@ Ray holds a *facade*, an object that shares its attributes with the inner object
 
 - On the facade, as by `counter.add.remote(1)`: a new call begins, which ends with a commit (instance.py).
 - On the inner object, as by `self.add(1)`: the method is part of the running call (nested.py).
-- On a copy or a discarded object: the method runs as in the plain class, or raises after `reject_methods`.
+- On a copy or a discarded object: the method runs as in the plain class.
+- On the object of a deactivated entity, which a callback may have kept: the method raises (`reject_methods`).
 
 A wrapper has one of four forms: function, coroutine, generator and async generator.
 
@@ -43,7 +44,7 @@ MARKS: Final = "_kv_durable_marks"
 INSTANCES: Final[dict[int, DurableInstance]] = {}
 """The instance of each durable object in this process, by the `id()` of its facade."""
 DEACTIVATED: Final = weakref.WeakValueDictionary[int, object]()
-"""The objects whose methods raise, by id."""
+"""The objects that were passed to `reject_methods`, by `id()`."""
 IS_INSPECTING: Final = ContextVar("Ray inspects the actor", default=False)
 """True while Ray takes the facade's `repr` or truth value. The methods that this invokes are no calls."""
 
@@ -82,7 +83,8 @@ def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
 
 
 def reject_methods(actor: object) -> None:
-    """Makes the methods of this object raise from now on, because nothing saves its changes any more."""
+    """Makes the methods of this object raise from now on, because nothing saves its changes any more. A host calls this
+    at the end of an entity's deactivation (entities/host/deactivation.py)."""
     with contextlib.suppress(TypeError):  # the class has `__slots__` without `__weakref__`
         DEACTIVATED[id(actor)] = actor
 

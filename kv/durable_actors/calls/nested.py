@@ -71,6 +71,7 @@ async def begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> context
 
 @contextlib.contextmanager
 def _counting_open_block(call: ActorCall) -> Iterator[None]:
+    """While the count is above 0, a new `InnerBlock` does not commit, and a generator must not yield (streams.py)."""
     call.open_blocks += 1
     try:
         yield
@@ -162,8 +163,9 @@ async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) ->
 class InnerBlock:
     """One use of `with kv.atomic` by code that has the mutex already.
 
-    In a sync resumable call, the end of the outermost block commits (progress.py). Any other such block commits
-    nothing: its changes are committed with those of the surrounding call or block."""
+    In a sync method with `@kv.resumable`, such as a loop with one block for each file, the end of the outermost block
+    commits (progress.py). Any other `InnerBlock` commits nothing: its changes are committed with those of the
+    surrounding call or block."""
 
     def __init__(self, live: LiveObject) -> None:
         self._live = live
@@ -218,7 +220,7 @@ class AtomicBlock:
         - An error of `kv.send` or `kv.enqueue`: no commit. The changes of background work are undone at once. Those of
           a call are undone at the call's end, unless the call catches the error.
         - Anything else, such as `GeneratorExit`: the block makes no commit."""
-        block = ActorCall(self._name)  # waits for the commit, and gets its failure
+        block = ActorCall(self._name)  # stands for the block: a failed commit can leave its error in `block.failure`
         with self._hold:
             if failure is not None and not isinstance(failure, ENDINGS):
                 return

@@ -27,9 +27,10 @@ class ObjectDiscarded(BaseException):
 
 
 async def commit_block(live: LiveObject, call: ActorCall) -> None:
-    """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
-    # If the store is down, the call that waits for the checkpoint gets the error. So a separate `ActorCall` waits here,
-    # and the resumable call can run again once the store is back.
+    """Commits what a sync resumable call has changed so far. nested.py calls this at the end of an outermost
+    `kv.atomic` block. Raises `ObjectDiscarded` if the object can commit nothing more."""
+    # If the store is down, the `ActorCall` that waits for the checkpoint gets the error. So `block` waits in place of
+    # the resumable call, which can then run again once the store is back.
     block = ActorCall(call.name)
     waiter = Blocking()
     live.find_changes(block)

@@ -5,8 +5,9 @@ commits the new position, and only then hands `row` to the consumer, which is us
 may run between two items. Apart from this loop, a stream takes the path of every call (instance.py).
 
 Suppose that a method yields a model's tokens, and its process dies after three of them. If Ray's retry ran the method,
-the caller would get the rest of another answer. So the first item waits for the commit of a partial record, even if the
-stream has changed nothing, and a retry that finds a record raises `Interrupted`.
+the caller would get the rest of another answer. So the first item waits for the commit of a *partial* record, which
+says that the call has begun and not ended. That holds even if the stream has changed nothing. A retry that finds a
+record raises `Interrupted`.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ class StreamBody:
             del self._live.scheduler.generators[self._call]
 
     async def _deliver(self, item: Any) -> BodyEnding:
-        """Commits the state that the item shows, hands the item over, and returns the consumer's reply."""
+        """Commits the state that the item shows, hands the item over, and returns the consumer's reply: the value that
+        the consumer sends into the generator, or the exception that it throws in."""
         live = self._live
         call = self._call
         if call.open_blocks:

@@ -2,7 +2,8 @@
 
 One thread for each process checks the durable objects from time to time, so that a call need not start a timer.
 
-The thread also runs the check of a call that gives its own warning (`ActorCall.on_check`).
+The thread also invokes `ActorCall.on_check` of each running call that has one. The delivery of a message uses that to
+warn when its method keeps other calls waiting (messages/delivery.py).
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ _WATCHES: Final[dict[weakref.ref[LiveObject], _Watch]] = {}
 
 
 def watch(live: LiveObject) -> None:
-    """Watches the object until it is discarded or freed."""
+    """Watches the object until it is discarded or freed. lifecycle.py calls this for each object that it builds."""
     with _CHANGED, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
         if not _WATCHES:
             threading.Thread(target=_run, name="kv-durable-watchdog", daemon=True).start()
@@ -131,7 +132,7 @@ def watch(live: LiveObject) -> None:
 
 
 def check_now() -> None:
-    """Wakes the thread, so that it ends at once if all objects are discarded."""
+    """Wakes the thread, so that it ends at once if all objects are discarded. Called when a test's store ends."""
     with _CHANGED:
         _CHANGED.notify()
 

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 
 
 class Addressed(ABC):
-    """A method of a stored state, to which any durable object of the same store can send a message."""
+    """A method of one entity, to which any durable object of the same store can send a message."""
 
     @abstractmethod
     def _address(self) -> tuple[str, str, str]:

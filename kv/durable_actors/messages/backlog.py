@@ -6,8 +6,10 @@ between two pages, message 2 may appear in a page that was already read, and mes
 unread. The scan then sees neither message.
 
 So the wait also subscribes to the writes that happen during its scan. A message that is stored at the end was either
-unchanged throughout, and so is in a page, or is among those writes. Failed messages do not count, because they run
-again only at an operator's request. This file writes nothing.
+unchanged throughout, and so is in a page, or is among those writes.
+
+A *failed* message, whose method has raised after a change, is ignored, because it runs again only at an operator's
+request. This file writes nothing.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class _BlockedCalls:
         self._since_s: float | None = None
         """Since when calls have been waiting, or when the last warning was given. None: no call waits."""
         self._warn: Callable[..., None] = warn_of_event
-        """The first warning is logged. After that, `renew_event` keeps the warning current in the actor's notes."""
+        """The first warning is logged. After that, `renew_event` only updates the warning's time and text."""
 
     def check(self, now_s: float) -> None:
         if not self._mutex.has_waiters and not self._has_queue():
@@ -131,6 +131,7 @@ class _Delivery:
         self._due = due
         self._has_queue = has_queue
         self._has_own_process = instance.process.has_own_process
+        """Whether the target is a Ray actor, which its method may end. False for an entity, and outside Ray."""
         self._latest: _Run | None = None
         """The last run. None: the call has not reached an object."""
         # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
@@ -146,12 +147,13 @@ class _Delivery:
         )
 
     async def run(self, instance: DurableInstance, waiter: CallWaiter, hooks: CallHooks) -> bool:
-        """Does what `deliver` describes."""
+        """Makes the call, and stores a failed attempt. Returns False only if the method was cancelled at a lock without
+        a change. True does not mean success, but that the target's next message may run."""
         try:
             ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
-            # The second try of step 1. An object has sent a message to itself, and the dispatcher has seen the key
-            # before the object has got its commit's answer. The first call has waited for that answer. Without a second
-            # call, the target's next message would overtake this message.
+            # The second try of step 1. Suppose that an object sends a message to itself, and the dispatcher sees the
+            # key before the object gets its commit's answer. The call above then does nothing but wait for that answer.
+            # Without a second call, the target's next message would overtake this message.
             if self._latest is not None and self._latest.has_met_uncommitted_change:
                 ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             ending.unwrap()
@@ -306,6 +308,7 @@ class _Run:
 
     def _delete_key(self) -> None:
         """Adds the removal of the message's key to the next checkpoint, on the condition of the key's version."""
+        # The third field is the store's growth in bytes, which is negative for a removal.
         removal = KeyChange(self._due.key, MISSING, -self._message_bytes(), self._due.version)
         self._live.enqueue(removal)
         items = self._live.unsent.items

@@ -146,7 +146,8 @@ class Dispatcher:
         return self._ended_connection is not None and connection() not in (None, self._ended_connection)
 
     def counts(self) -> tuple[int, int]:
-        """Returns the numbers of overdue and of failing messages, as `Schedule.counts` defines them."""
+        """Returns two numbers for a host's report: the messages that have been due for over a minute, and those that
+        wait after a failed attempt or for a target that takes no call (`Schedule.counts`)."""
         with self._changed:
             return self._schedule.counts(time_of_day_ms(self._store))
 
@@ -166,13 +167,15 @@ class Dispatcher:
                     self._changed.wait_for(lambda: self._is_closed, WATCH_AGAIN_S)
 
     def _follow(self, watch: PagedWatch) -> None:
-        """Copies the stored messages and their changes into the schedule, until the dispatcher is closed."""
+        """Copies the stored messages and their changes into the schedule, until the dispatcher is closed.
+
+        A *gap* (`HistoryGone`) means that the watch has missed writes, which the store can no longer report."""
         while not self._is_closed:
             with contextlib.suppress(HistoryGone):  # after a gap, only a new read tells what has changed
                 self._read_all(watch)
                 while not self._is_closed:
                     # Writes that arrive together are noted together, because the last of them may be due first.
-                    self._note(self._own_part(watch.next_writes()))
+                    self._note(self._deliverable(watch.next_writes()))
 
     def _read_all(self, watch: PagedWatch) -> None:
         """Makes the schedule equal to the stored messages, and then allows deliveries.
@@ -184,7 +187,7 @@ class Dispatcher:
             unseen_versions = self._schedule.versions()
         changes: Batch = {}
         for batch in watch.read_all():
-            for key, found in self._own_part(batch).items():
+            for key, found in self._deliverable(batch).items():
                 known_version = unseen_versions.pop(key, None)
                 if found is None or found.version != known_version:
                     changes[key] = found
@@ -214,10 +217,11 @@ class Dispatcher:
             if self.is_synced:
                 self._changed.notify_all()
 
-    def _own_part(self, batch: Batch) -> Batch:
+    def _deliverable(self, batch: Batch) -> Batch:
         return {key: found for key, found in batch.items() if self._has_to_deliver(key)}
 
     def _has_to_deliver(self, key: str) -> bool:
+        """False for another dispatcher's target, and for a *failed* message, which only an operator can repeat."""
         return self._is_mine(target_of_message(key)) and not is_failed_message(key)
 
     def _check_method(self, key: str, method: str) -> None:
@@ -272,7 +276,11 @@ class Dispatcher:
             self._note_outcome(message, failure)
 
     def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
-        """Tells the schedule how a delivery has ended. `outcome`: the result or the exception of `deliver`'s future."""
+        """Tells the schedule how a delivery has ended. `outcome` is one of:
+
+        - True: the target has handled the message, even if the method has raised.
+        - False: the method was cancelled at a lock, and the message stays first in line.
+        - An exception: the target could not take the call."""
         target = target_of_message(message.key)
         if isinstance(outcome, BaseException) and not self._is_closed:
             log_error("the messages for %r wait, because it cannot take a call: %s", target, outcome)
@@ -300,8 +308,8 @@ class Dispatcher:
 
     @contextlib.contextmanager
     def suspending(self, message: DueMessage) -> Iterator[None]:
-        """During the block, `settle` does not wait for this open delivery. The delivery waits for the end of a call,
-        and that call may be waiting for the test."""
+        """During the block, `settle` does not wait for this open delivery. A host uses the block while the delivery
+        waits for the end of a call, because that call may be waiting for the test."""
         target = target_of_message(message.key)
         self._suspended_targets.add(target)
         try:

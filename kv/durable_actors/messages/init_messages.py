@@ -14,8 +14,11 @@ existing states need that timer too. So the manifest lists the methods to which 
 5. Otherwise the timer is set, in the commit that adds the method to the manifest's list.
 
 The manifest lists methods and not the names of timers. Otherwise a release that renames a timer would add a second
-timer for the same method. So an existing state does not get a second timer to a listed method either. To warn of that,
-the list has a method once for each of its named timers.
+timer for the same method.
+
+The price shows if a later release adds a timer "weekly" to `clean_up`, beside "nightly": an existing state does not get
+"weekly". To warn of that, the list names a method once for each of its named timers. Here the stored list has
+`clean_up` once, and the new `__init__` needs it twice.
 
 If a load finds no state, it first deletes any messages that an earlier state under this key has sent to itself. An
 interrupted deletion can leave such messages, and they must not run on the new state.
@@ -65,14 +68,14 @@ def prepare_messages(
     if stored.exists:
         waiting = _waiting_methods(current)
         for method in needed - listed:
-            if method in listed or method in waiting.values():  # case 1
+            if method in listed or method in waiting.values():  # a further timer to a listed method, or case 1
                 known_count = max(listed[method], list(waiting.values()).count(method))
                 if known_count < needed[method]:
                     _warn_of_further_timer(live, method, by_method[method])
             else:
                 is_decided = _send_to_new_method(live, stored.manifest, method, by_method[method], waiting)
                 if not is_decided:
-                    del needed[method]
+                    del needed[method]  # stays out of the list, so that a later load decides again
     new_list = listed | needed  # the higher count of each method
     return replace(manifest, sent_by_init=tuple(new_list.elements()))
 

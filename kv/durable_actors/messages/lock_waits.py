@@ -44,6 +44,7 @@ class LockWaits:
     def __init__(self, live: LiveObject) -> None:
         """Create it before the method begins."""
         self.has_cancelled = False
+        """Whether the method was cancelled here. delivery.py reads this, to let the message keep its place in line."""
         self._live = live
         self._call = live.scheduler.call
         self._timer: asyncio.TimerHandle | None = None
@@ -122,9 +123,10 @@ class LockWaits:
         if _is_held_in_with_block(lock, [task.get_coro() for task in asyncio.all_tasks()]):
             return False  # the holder keeps running: for example, another entity that shares the lock
         if lock in self._was_held:
-            return True
+            return True  # held before the method began and held now, with no sign of a holder that keeps running
 
-        # The lock was not asked, as with a global variable, and `acquire()` leaves no trace of its caller. So guess.
+        # The lock was not found before the method began, as with a global variable, and `acquire()` leaves no trace of
+        # its caller. So guess that the holder is a coroutine whose code stands between an `acquire` and a `release`.
         if any(cpython.is_past_acquire(coroutine) for coroutine in own_coroutines):
             return False
         if any(cpython.is_past_acquire(coroutine) for coroutine in stopped):

@@ -1,6 +1,6 @@
 """Delivers the messages that a durable actor sends to itself with `kv.send`, such as its timers.
 
-The same goes for an object of a durable class that is used outside Ray. Entities do not use this file, because their
+An object of a durable class outside Ray gets its messages from here too. Entities do not use this file, because their
 host has one dispatcher for all of them.
 
 The `Dispatcher` (dispatcher.py) watches the stored messages. It starts when the object sends its first message to
@@ -63,6 +63,8 @@ class OwnMessages:
         """Returns the instance's present object, from the first `follow` on. A failed commit replaces that object."""
 
     def serve(self, instance: DurableInstance) -> None:
+        """Sets the *instance*, which runs the actor's calls. wrapping/wrappers.py calls this before the first load. The
+        constructor cannot take the instance, which is created later, with the hooks below."""
         self._instance = weakref.ref(instance, lambda _: self._close())
 
     # -- hooks that the instance calls (start/dependencies.py) ---------------------------------------------------------
@@ -90,8 +92,9 @@ class OwnMessages:
             self._start()
 
     def _note_outgoing(self, prefix: str, item: Outgoing) -> None:
-        # This sets the flag and then reads `_live`, and `follow` does the reverse. So one of them starts the
-        # dispatcher.
+        # Suppose that a thread of `__init__` sends while `follow` runs. This method sets `_has_messages` and then reads
+        # `_live`, whereas `follow` sets `_live` and then reads `_has_messages`. So at least one of the two sees both
+        # values, and starts the dispatcher.
         if _is_sent_to(prefix, item):
             self._has_messages = True
             self._start()
@@ -130,7 +133,8 @@ class OwnMessages:
     # -- outside Ray --------------------------------------------------------------------------------------------------
 
     def _deliver_here(self, message: DueMessage) -> bool:
-        """Blocks until the delivery has ended, and returns its result."""
+        """Blocks until the delivery has ended. Returns False if the method was cancelled at a lock, so that the message
+        has to stay first in line (delivery.py)."""
         instance = self._instance()
         live = self._live()
         if instance is None or live is None:

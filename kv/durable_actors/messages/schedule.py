@@ -23,6 +23,8 @@ Suppose that message 1 for Bob is being delivered, and message 2 is due too. The
     is cancelled at a lock       is next, after 1 s                          waits behind message 1
     fails, as Bob takes no call  is next, after 1 s, 2 s, ... 30 s           waits behind message 1
 
+A method *is cancelled at a lock* if it waits for an `asyncio.Lock` that a suspended call or task holds (lock_waits.py).
+
 Each known message is in one place: in `_timeline` while it waits for a time, then in a queue of its target, and in
 `_open` during its delivery. Removing an item from a heap is slow. So a removed message stays in its heap, and is
 skipped when it reaches the top.
@@ -59,6 +61,7 @@ class DueMessage(NamedTuple):
 
     key: str
     version: int
+    """The key's version in the store. A timer that is set again keeps its key, and gets a higher version."""
     method: str
 
 
@@ -237,7 +240,7 @@ class Schedule:
 
     def note_delivered(self, target: str, now_ms: int) -> None:
         """Notes that the target has handled the message. If the method has raised, a `put` follows with the new
-        attempt."""
+        attempt. Unless a `put` or a `remove` follows within `RECHECK_MS`, the message is delivered again."""
         self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
         self._targets[target].pause_ms = 0
         self._ready.append(target)

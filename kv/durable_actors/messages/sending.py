@@ -35,7 +35,7 @@ space below the store's limit for a value."""
 def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s: float, timer: str | None) -> KeyChange:
     """Returns the write that stores a message of `kv.send`. `live` is the sender, and `method` is a method of the
     sender or of an entity. Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
-    current = live.current
+    current = live.current  # `current.key` is the key of the sender's state
     store = live.current.store
     if isinstance(method, Addressed):
         target, name = _entity_method(live, method)

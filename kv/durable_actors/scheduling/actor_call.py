@@ -9,7 +9,10 @@ A call such as `counter.add.remote(1)` goes through these steps, whose states ar
    new object (`next_run`, `earlier_runs`).
 
 An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only some of its changes.
-The same holds for a *stream*, which is a call of a generator.
+A *stream*, which is a call of a generator, can repeat these steps too.
+
+In this file, a *part* of a call means some or all of its changes, or its record. A *partial* record says that the call
+had not ended at the commit. A *run* is one attempt on one object.
 
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
@@ -96,9 +99,11 @@ class ActorCall:
     """Collects the call's metrics. All runs of the call share this object."""
 
     task_id: str | None = None
-    """The value for `RecordedEnding.task_id`."""
+    """Ray's task id, if this is a `kv.once` call of an entity, whose `id` the user has chosen. The record stores both,
+    because a deletion of the entity forgets `id`, and must still recognise Ray's retry (entities/deletion.py)."""
     is_timer: bool = False
-    """Whether the call delivers a timer that the object has set for itself."""
+    """Whether the call delivers a timer that the object has set for itself. Unless such a call changes an attribute,
+    commit/committer.py does not count it as a use of the state."""
 
     stage: CallStage = CallStage.OPEN
     """Whether the method has begun, and whether the call has ended."""
@@ -129,9 +134,11 @@ class ActorCall:
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
     checkpoints: int = 0
-    """How many checkpoints have held a part of the call while it was open."""
+    """How many checkpoints have held a part of the call while it was open. calls/watchdog.py warns of a long call if
+    this number stops growing."""
     on_progress: Callable[[ActorCall], None] | None = None
-    """Called when a commit has saved a change of the call while the call is open."""
+    """Called when a commit has saved a change of the call while the call is open. start/crashes.py sets this, to reset
+    its count of the crashes that it blames on the call."""
     on_check: Callable[[float], None] | None = None
     """Set if the call gives its own warning when it takes long, as the delivery of a message can. The thread of
     calls/watchdog.py then calls this regularly, with the monotonic time."""
@@ -156,7 +163,7 @@ class ActorCall:
 
     @property
     def is_internal(self) -> bool:
-        """Whether no caller gets this call's answer."""
+        """Whether this call delivers a message of `kv.send`, so that no caller gets its answer."""
         return self.method is not None and self.method.is_internal
 
     @property
@@ -166,7 +173,7 @@ class ActorCall:
     @property
     def commits_in_steps(self) -> bool:
         """Whether this is a resumable call that has entered a `kv.atomic` block, or whose code contains the name
-        `atomic`."""
+        `atomic`. Such a call needs no advice to commit more often."""
         if self.method is None or not self.method.is_resumable:
             return False
         return self.has_blocks or self.method.names_atomic
@@ -230,6 +237,7 @@ class ActorCall:
             self.commit = CommitState.COMMITTED
 
     def note_in_doubt(self) -> None:
+        """Notes that a commit with a part of this run has an unknown outcome."""
         self.commit = CommitState.REST_IN_DOUBT if self.commit.has_part else CommitState.IN_DOUBT
 
     def note_partial_checkpoint(self) -> None:
@@ -437,7 +445,9 @@ def own_copy(failure: Exception) -> Exception:
 
 
 def undone(*, is_in_doubt: bool) -> Conflict:
-    """Returns the error of a call or block that was undone, or may have been, through no fault of its own."""
+    """Returns the error of a call or block that was undone, or may have been, through no fault of its own.
+
+    `is_in_doubt`: whether the store may hold changes of the call or block nevertheless."""
     if is_in_doubt:
         return Conflict(
             "the actor's state was restored, deleted or taken over during this commit, which may have been applied "

@@ -27,7 +27,7 @@ class CallStage(Enum):
 
     # is_open, has_run, is_background
     OPEN = True, False, False
-    """No method's body has begun, so the call's arguments are untouched."""
+    """The *body*, which is the user's code of the method, has not begun, so the call's arguments are untouched."""
     RUNNING = True, True, False
     ENDED = False, True, False
     """The body has ended. Tasks that the call has started are now background work."""
@@ -43,7 +43,12 @@ class CallStage(Enum):
 
 
 class CommitState(Enum):
-    """What the store holds of this run. An async call may be part of several commits.
+    """What the store holds of this *run*: one attempt of the call, on one object. An async call may be in several
+    commits.
+
+    - `has_part`: the store certainly holds a change or a record of the call.
+    - `is_in_doubt`: one of the run's commits has an unknown outcome.
+    - `may_have_change`: the store may hold more than the record with which a *stream*, a generator's call, begins.
 
     After a commit whose outcome stays unknown, the object is discarded and commits nothing more. So `IN_DOUBT` and
     `REST_IN_DOUBT` are final."""

@@ -41,6 +41,7 @@ class BodyMutex:
     """A first-come, first-served mutex for threads and coroutines. Thread-safe."""
 
     def __init__(self, *, is_used_on_a_loop: bool) -> None:
+        """`is_used_on_a_loop`: whether the durable class is async, so that its calls run on an event loop."""
         self._is_used_on_a_loop = is_used_on_a_loop
         self._lock = threading.Lock()
         self._tickets: deque[_Ticket] = deque()
@@ -59,6 +60,7 @@ class BodyMutex:
         Raises `UseAio` if sync code would have to wait in an async object's event loop, which the holder may need."""
         if self.try_acquire(name, call):
             return
+        # `may_call_store` is false in the thread of an event loop.
         would_block_the_loop = self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store
         if would_block_the_loop:
             raise UseAio(
@@ -116,7 +118,7 @@ class BodyMutex:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
         if holder.call is not None and holder.call.on_check is not None:
-            return SLOW_S  # the holder logs a more specific warning itself
+            return SLOW_S  # the holder delivers a message, and messages/delivery.py has its own warning
         # In an actor without an event loop, a call waits here only if the actor runs its calls in several threads.
         is_threaded = waiting is not None and not self._is_used_on_a_loop
         if is_threaded:

@@ -47,8 +47,8 @@ class WorkerPool:
         self._thread_count = 0
         self._idle_count = 0
         """The threads without a job, including those that are starting."""
-        self._has_standby = False
-        """Whether there is a standby: a thread beyond `EAGER_THREADS` that takes no job until the pool stalls. There is
+        self._has_spare = False
+        """Whether there is a spare: a thread beyond `EAGER_THREADS` that takes no job until the pool stalls. There is
         at most one."""
         self._last_begun_s = 0.0
         self._may_linger = True
@@ -73,15 +73,15 @@ class WorkerPool:
 
     def _grow_for(self, job_count: int) -> None:
         """Starts one thread if the idle threads are too few for this many waiting jobs. The caller holds the lock."""
-        if job_count > self._idle_count and not self._has_standby:
-            is_standby = self._thread_count >= EAGER_THREADS
-            _PoolThread(target=self._run, args=(is_standby,), name="kv-durable", daemon=True).start()
-            self._has_standby = is_standby
+        if job_count > self._idle_count and not self._has_spare:
+            is_spare = self._thread_count >= EAGER_THREADS
+            _PoolThread(target=self._run, args=(is_spare,), name="kv-durable", daemon=True).start()
+            self._has_spare = is_spare
             self._thread_count += 1
             self._idle_count += 1
 
-    def _run(self, is_standby: bool) -> None:
-        if is_standby:
+    def _run(self, is_spare: bool) -> None:
+        if is_spare:
             self._wait_for_stall()
         while (job := self._next_job()) is not None:
             settle(*job)
@@ -90,12 +90,12 @@ class WorkerPool:
                 self._idle_count += 1
 
     def _wait_for_stall(self) -> None:
-        """Lets the standby thread sleep until no job has begun for `STALL_S`, or no job waits any more."""
+        """Lets the spare thread sleep until no job has begun for `STALL_S`, or no job waits any more."""
         while True:
             with self._changed:
                 wait_s = self._last_begun_s + STALL_S - time.monotonic()
                 if wait_s <= 0 or not self._jobs:
-                    self._has_standby = False
+                    self._has_spare = False
                     return
             time.sleep(wait_s)
 

@@ -90,7 +90,7 @@ class Scheduler:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which an async object's code has run last."""
         self.generators: Final[dict[ActorCall, Any]] = {}
-        """The generators of the open streams."""
+        """The generators of the open *streams*, the calls of generator methods. calls/streams.py fills this dict."""
         self._is_async = is_async
         self._actor: Callable[[], object] = lambda: actor
         """Returns the user's object. `detach` replaces this function by one that does not keep the object alive."""
@@ -149,12 +149,14 @@ class Scheduler:
         return [*self._bodies.copy().values(), *self._children.copy().values()]
 
     def coroutines(self) -> list[Any]:
-        """Returns the coroutines and generators of the object's calls and tasks."""
+        """Returns the coroutines and generators of the object's calls and tasks. A dirty check looks in them for the
+        holders of locks, and a start for saved objects that `__init__` has handed to a task."""
         coroutines = [task.coroutine for task in self._all_tasks()]
         return [*coroutines, *self.generators.copy().values()]
 
     def open_calls(self) -> list[ActorCall]:
-        """Returns the async calls and the streams whose bodies have begun and not ended."""
+        """Returns the async calls and the streams whose bodies have begun and not ended. If a thread without a scope
+        invokes a method, commit/live.py counts all these calls as possible authors of the thread's changes."""
         async_calls = [body.call for body in self._bodies.copy().values()]
         streams = list(self.generators.copy())
         return async_calls + streams
@@ -165,7 +167,8 @@ class Scheduler:
         return {task: details.coroutine for task, details in tasks.items() if details.call is call}
 
     def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
-        """Returns the coroutines and generators that cannot continue while this call keeps the mutex."""
+        """Returns the coroutines and generators that cannot continue while this call keeps the mutex. If one of them
+        holds a lock for which the call waits, that is a deadlock (messages/lock_waits.py)."""
         stopped = []
         for task in self._all_tasks():
             # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
@@ -236,7 +239,8 @@ class Scheduler:
         return _Hold(self, Scope(outer.call, token, outer.once_ids))
 
     def pause(self) -> object | None:
-        """Releases the mutex in the middle of a body. Returns the body's hold, for `resume`."""
+        """Releases the mutex in the middle of a body, even during a hold, as between two items of a generator
+        (calls/progress.py). Returns the hold's token for `resume`, or None if there is no hold."""
         hold = self._hold
         self._hold = None
         self.leave()
@@ -388,7 +392,8 @@ class Scheduler:
             task.cancel()
 
     def has_cancelled(self, call: ActorCall) -> bool:
-        """Whether `cancel_all` has cancelled the call's body, and the call's caller has not."""
+        """Whether `cancel_all` has cancelled the call's body, and the call's caller has not. calls/instance.py may then
+        run the call again on a new object, instead of passing the cancellation on."""
         return call in self._cancelled
 
 

@@ -3,6 +3,9 @@
 For example, a method starts `Thread(target=lambda: self.items.append(1))`. If a thread runs a method of the actor, the
 method's wrapper reports that (commit/live.py). But this lambda has no wrapper. So `ActorThreads` examines each new
 thread of the process, and reports those whose target, arguments or attributes lead to the actor.
+
+Each dirty check calls `poll`. While such a thread runs, commit/live.py schedules further dirty checks, which save the
+thread's changes. `starters` serves the warning about a thread that outlives its call (calls/watchdog.py).
 """
 
 from __future__ import annotations

@@ -166,7 +166,8 @@ _TIMER_TASKS: Final[set[asyncio.Task[None]]] = set()
 
 
 class Timers:
-    """The delayed jobs of one instance, which run outside any call. Thread-safe."""
+    """The library's delayed jobs for one durable actor or entity, which run outside any call. Unlike the timers of
+    `kv.send`, these jobs are not stored. Thread-safe."""
 
     def __init__(self) -> None:
         self._closed = threading.Event()

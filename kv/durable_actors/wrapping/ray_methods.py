@@ -1,18 +1,20 @@
 """Adapts the subclass that Ray makes of a durable class, so that whatever Ray lets a caller call is a durable call.
 
 `@ray.remote` derives a class from the user's class, and instantiates that subclass in the actor's process. Here, `cls`
-is usually Ray's subclass, and `cls.__base__` is the user's class.
+is usually Ray's subclass, and `cls.__base__` is the user's class. The object that Ray holds is the *facade*. It shares
+its attributes with an *inner object*, on which the methods run (wrappers.py).
 
 Ray reaches an actor's code in two ways, which need different forms of one method:
 
 - For `actor.add.remote()`, Ray invokes the function that it has found in its subclass. In an async actor every function
   of that subclass is async, so that a sync method can wait for the mutex and the commit.
-- A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the object, the *facade*
-  (wrappers.py), and need the result at once. So the facade has a class of its own, with the forms that the user wrote.
+- A compiled graph, a function of `__ray_call__`, `len` and `repr` look the method up on the facade, and need the result
+  at once. So the facade has a class of its own, in which each method is sync or async as the user wrote it.
 
 Four methods are added or wrapped, although the user may not have written them:
 
-- `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
+- `__kv_committed__` answers the entry and the exit of a `kv.committed` block, with which a caller waits until its calls
+  to a write-behind actor are committed.
 - `__kv_deliver__` applies a message that the actor has sent to itself (messages/own_messages.py).
 - `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
 - `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
@@ -62,8 +64,8 @@ def reachable_members(cls: type) -> dict[str, Any]:
 
 
 def adapt(cls: Any, *, is_async: bool) -> None:
-    """Gives Ray's subclass the functions that Ray invokes, and makes the subclass create objects of the facade's
-    class."""
+    """Gives Ray's subclass the functions that Ray invokes, and makes the subclass create objects of the facade's class.
+    wrappers.py calls this when `ray.remote` derives the subclass. `is_async`: whether the actor has an event loop."""
 
     def new(wanted: type, /, *args: Any, **kwargs: Any) -> Any:
         # Where Ray asks for an object of its subclass, create one of the facade's class instead.
@@ -199,13 +201,16 @@ def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.Abstra
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
-    """Serves the entry or the exit of a `kv.committed` block (write_behind/answering_early.py). Returns None for an
-    object that is not durable, as in the run of a crash test that uses the plain class."""
+    """Serves the entry or the exit of a `kv.committed` block (write_behind/answering_early.py).
+
+    At the entry, `object_id` is None, and the result is the present inner object's id, which the exit passes back.
+    Returns None without write-behind, and for an object that is not durable, as in a crash test's run of the plain
+    class."""
     return await confirmation.confirm(INSTANCES.get(id(facade)), waiter, object_id)
 
 
 async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bool:
-    """Serves `__kv_deliver__` (messages/delivery.py)."""
+    """Serves `__kv_deliver__`. Returns False if the message has to stay first in line (messages/delivery.py)."""
     return await delivery.deliver(INSTANCES[id(facade)], waiter, message)
 
 
@@ -227,6 +232,7 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
     In an async actor, the function runs in a thread beside the event loop, as in the plain class. Another call's commit
     could then hold half of the function's changes. So in an async actor, a function that the user has sent runs as one
     durable call, under the mutex. A function of Ray's own still does not."""
+    # `is_stale`: as with `@kv.stale`, a call that has changed nothing need not check who owns the state.
     method = Method(name=ray_call.__name__, function=ray_call, is_async=False, is_stale=True)
     as_one_call = wrap(method, is_async=False)
 

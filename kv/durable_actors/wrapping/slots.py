@@ -22,7 +22,10 @@ class _WithoutSubclassHooks:
 
 
 def share_slots(facade: object, cls: type, inner: object) -> None:
-    """Makes the facade's slots lead to those of `inner`. `cls`: the class with which the facade was created."""
+    """Makes the facade's slots lead to those of `inner`. `cls`: the class with which the facade was created.
+
+    wrappers.py calls this after each load. From the second load on, `type(facade)` is the subclass of the previous
+    load, and not `cls`."""
     slots = _slots_of(type(inner))
     if not slots:
         return

@@ -12,10 +12,11 @@ method's signature, and refers to nothing but what can be imported.
 The file has two halves:
 
 - When the class is defined, `make_durable` replaces `__init__` and each method by a wrapper (calls/methods.py). A hook
-  does the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass`
-  adapts those.
+  wraps the methods of each subclass too. `@ray.remote` also derives two classes from the user's class, which
+  `_adapt_subclass` adapts.
 - When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
-  `_new_instance` gives that instance the features that the runtime must not import: `kv.send` and write-behind.
+  This *instance* runs the calls, and builds a new inner object at each load. `_new_instance` gives the instance the
+  features that calls/ must not import: `kv.send` and write-behind.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ def instance_of(facade: object) -> DurableInstance | None:
 def choose_process(facade: object) -> Process:
     """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`.
 
-    Raises `ConfigError` where the object could not work as a durable one (process/libraries.py)."""
+    Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
+    without a `key=` that are created inside Ray tasks would all share one state."""
     cls = type(facade)
     if not ray_internals.is_actor_class(cls):
         if getattr(cls, SETTINGS).key is None:
@@ -320,6 +322,7 @@ def _is_facade(new: object) -> bool:
     if probing.probe is not None and probing.probe.is_plain:
         return False
     creator = live_object_of(running_object())
+    # `constructor.is_open`: the creator is still in its `__init__` or its load.
     is_made_by_own_method = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open
     if is_made_by_own_method:
         return callable(getattr(type(new), SETTINGS).key)
