@@ -296,10 +296,10 @@ class Committer:
         neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
         once.
 
-        There is one exception. An entity may load its state without writing the head (`has_begun` is False). A delayed
-        commit of the entity's previous host could then still apply, and make the loaded state outdated. So no answer
-        may leave until the head is written, even with `is_stale`."""
-        if is_stale and not self.current.has_begun:
+        There is one exception. An entity may load its state without writing the head (`has_taken_head` is False). A
+        delayed commit of the entity's previous host could then still apply, and make the loaded state outdated. So no
+        answer may leave until the head is written, even with `is_stale`."""
+        if is_stale and not self.current.has_taken_head:
             is_stale = checkpoint.call is not None and checkpoint.call.is_internal  # such a call answers nobody
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None

@@ -187,7 +187,7 @@ class CurrentInstance:
         """The message of `ActorReplaced`, once this instance has yielded to a later one. None until then."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_taken_head(self) -> bool:
         """Whether this instance has ever taken the head."""
         return bool(self._last_sent.began)
 
@@ -229,7 +229,7 @@ class CurrentInstance:
         if head is not None and head.instance != self._last_sent.instance and head.began >= own_began:
             self.yield_to(head)
         # The head is missing, or names this instance or an earlier one. So this instance may take the head.
-        if not self.has_begun:
+        if not self.has_taken_head:
             return None
         if not self._holds_last_write(head):
             self.has_gone_back = True
@@ -351,7 +351,7 @@ class CurrentInstance:
 
         If the head is not taken yet (`assume`), writes the head instead. That write changes no state, so an unknown
         outcome is raised, and need not be settled."""
-        if not self.has_begun:
+        if not self.has_taken_head:
             self._commit_if(self._if_head_unchanged(), self._next_head(), {})
             return
         outage = None
@@ -422,7 +422,7 @@ class CurrentInstance:
         """Returns what `write` would send, or without any changes what `compare` would, so that a host can send the
         commits of many entities together. The first element is the head's value in that commit; None: the commit only
         compares. `outgoing` has no queue items."""
-        if not (changes or outgoing) and self.has_begun:
+        if not (changes or outgoing) and self.has_taken_head:
             return None, EncodedCommit(list(self._if_head_unchanged().items()))
         versions = self._if_head_unchanged() | _conditions(outgoing)
         head = self._next_head()

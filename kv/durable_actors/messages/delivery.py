@@ -429,7 +429,7 @@ class _Run:
 
 
 def _require_finished(result: object, method: str) -> None:
-    """Raises `InvalidArgument` if the method's result is work that nobody would run."""
+    """Raises `InvalidArgument` if the method's result is work that no caller would run."""
     if discard_coroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise InvalidArgument(
             f"{method} has returned a coroutine or a generator, which has not run: let it do the work"

@@ -154,7 +154,7 @@ class ActorSuccession(StateSuccession):
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
         """Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
-        has_held_state = current.has_begun
+        has_held_state = current.has_taken_head
         predecessor = None
         if head is not None:
             if head.actor == self.actor_id:

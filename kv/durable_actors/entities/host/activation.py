@@ -68,7 +68,7 @@ class OpenCall:
     """When the call has arrived, or has sent its last item, by the host's clock."""
     task: asyncio.Task[object] | None
     """The host's task that serves the call. `Activations.hanging_calls` checks whether that task blocks the loop."""
-    holds_move: bool
+    precedes_deployment: bool
     """Whether the call has arrived before a deployment replaced the host. While an async entity has such a call, its
     new calls still run in this host, instead of waiting for the move to the new host (`Activations.release`)."""
 

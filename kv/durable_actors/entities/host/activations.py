@@ -233,7 +233,9 @@ class Activations:
         activation = self.find(entity_id)
         if activation is None:
             activation = self._activate(entity_id)
-        activation.open_calls[call] = OpenCall(self._clock(), asyncio.current_task(), holds_move=not self.is_replaced)
+        activation.open_calls[call] = OpenCall(
+            self._clock(), asyncio.current_task(), precedes_deployment=not self.is_replaced
+        )
         mutex = contextlib.nullcontext() if self._plan.is_async else activation.mutex
         try:
             async with mutex, self.suspects.watching(entity_id):
@@ -340,7 +342,7 @@ class Activations:
         awaits an `asyncio.Event`, which the new call `reply` would set. Each call would wait for the other. So an async
         entity's new call runs here ("send") in two cases:
 
-        - A call from before the deployment is open (`holds_move`). Later calls do not count, or an entity with
+        - A call from before the deployment is open (`precedes_deployment`). Later calls do not count, or an entity with
           overlapping calls would never move.
         - An open call has caused the new call, as when Ann calls Bob, and Bob calls Ann back.
 
@@ -358,7 +360,7 @@ class Activations:
                 return "send" if can_run else "wait"
             if activation.open_calls and not is_forced:
                 may_be_awaited = any(
-                    open_call.holds_move or call.id in request.callers
+                    open_call.precedes_deployment or call.id in request.callers
                     for call, open_call in activation.open_calls.items()
                 )
                 return "send" if self._plan.is_async and can_run and may_be_awaited else "wait"

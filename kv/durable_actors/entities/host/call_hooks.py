@@ -111,6 +111,5 @@ class EntityCallHooks(CallHooks):
         Suppose that a host sends the commit of `say` and dies, and Ray's retry fails here. The delayed commit can apply
         until this activation has written the head key. Until then, no error may claim that nothing was done."""
         live = self.instance.live
-        # `current.has_begun` says whether this activation has written the head key. It is not about the method.
-        if isinstance(error, OperationError) and live is not None and not live.current.has_begun:
+        if isinstance(error, OperationError) and live is not None and not live.current.has_taken_head:
             note_unknown_outcome(error)

@@ -71,6 +71,8 @@ class _Permits:
 
     last_balance: int
     """The balance at the last dirty check, with which the next one compares."""
+    highest_balance: int
+    """The highest balance in this process, which stands for the number of permits that exist."""
     charged: Counter[Author] = field(default_factory=Counter)
     """How many permits each open author has taken with `acquire()`, and has not released itself."""
 
@@ -177,11 +179,20 @@ class PrimitiveReducer:
         `initial_balance`: the balance to compare with if no dirty check has met the primitive before. A lock begins
         with 1, so a call that creates and acquires a lock is charged. A semaphore does not record how many permits it
         began with, so its present balance is passed, and the author is not charged."""
-        permits = self._permits.setdefault(primitive, _Permits(initial_balance))
+        permits = self._permits.setdefault(primitive, _Permits(initial_balance, initial_balance))
         author = self._author()
         if author is not None:
             permits.charged[author] += permits.last_balance - balance
         permits.last_balance = balance
-        still_held = {holder: count for holder, count in permits.charged.items() if count > 0 and holder.is_open}
-        permits.charged = Counter(still_held)
+        permits.highest_balance = max(permits.highest_balance, balance)
+
+        # One author may release what another has acquired. So the charges are cut down to the permits that are out.
+        out_count = permits.highest_balance - balance
+        still_held = Counter[Author]()
+        for holder, count in permits.charged.items():
+            held_count = min(count, out_count)
+            if holder.is_open and held_count > 0:
+                still_held[holder] = held_count
+                out_count -= held_count
+        permits.charged = still_held
         return balance + permits.charged.total()

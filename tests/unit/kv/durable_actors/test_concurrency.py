@@ -279,6 +279,29 @@ async def test_a_new_semaphore_is_saved_as_free_also_by_a_block_inside_it(store:
 
 
 @on_a_loop
+async def test_a_permit_that_a_task_acquires_and_a_call_releases_is_saved_once(store: kv.Client) -> None:
+    @kv.durable(key="window")
+    class Window:
+        def __init__(self) -> None:
+            self.slots = asyncio.Semaphore(3)
+            self.sender = asyncio.create_task(self.send())
+
+        async def send(self) -> None:
+            while True:
+                await self.slots.acquire()
+
+        async def acknowledge(self) -> None:
+            self.slots.release()
+
+    window = Window()
+    for _ in range(5):
+        await asyncio.sleep(0)
+        await window.acknowledge()
+    saved = await asyncio.to_thread(kv.read_durable, store, "window")
+    assert saved["slots"]._value == 3
+
+
+@on_a_loop
 async def test_a_permit_that_is_handed_to_a_waiter_is_free_and_one_that_a_call_has_left_acquired_is_state() -> None:
     async def acquire(self: Any) -> None:
         await self.slots.acquire()
