@@ -17,7 +17,7 @@ had not ended at the commit. A *run* is one attempt on one object.
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
 
-The file has four parts, in this order:
+The file has four sections, in this order:
 
 - `ActorCall` and `StreamItems`: the state of one run of a call.
 - `BodyEnding` and `replay`: an ending, how it is stored in a record, and how it is read back.
@@ -83,7 +83,7 @@ class StreamItems:
 class ActorCall:
     """One run of a call, including the tasks that it starts and the methods that it invokes on `self`.
 
-    Other code that changes the state or waits for a commit, such as a timer, is represented by an `ActorCall` too."""
+    Other code that changes the state or waits for a commit, such as a periodic save, is represented by an `ActorCall` too."""
 
     name: str
     id: str | None = None
@@ -92,7 +92,7 @@ class ActorCall:
     """For a `kv.once` call, a hash of its arguments, which shows if an id is reused with others. None for any other
     call."""
     method: Method | None = None
-    """None: this is no call of a method, but the constructor, a `kv.atomic` block, a timer or background work."""
+    """None: this is no call of a method, but the constructor, a `kv.atomic` block or background work."""
     items: StreamItems | None = None
     """None: the call is no stream."""
     measured: CallEvents = UNMEASURED
@@ -129,7 +129,8 @@ class ActorCall:
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
     is_recorded_unchanged: bool = False
-    """Whether the call is a stream whose first checkpoint has its partial record, but none of its changes."""
+    """Whether the call is a stream whose first checkpoint has its partial record, but none of its changes. If a full
+    store rejects such a stream's next commit, the state is untouched, so the stream may raise `StoreFull`."""
 
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
@@ -268,7 +269,10 @@ class ActorCall:
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
 
     def error(self) -> Exception:
-        """Returns the error of a call that can neither be committed nor run again."""
+        """Returns the error of a call that can neither be committed nor run again.
+
+        `Interrupted` tells the caller that a part of the call stays, so it takes precedence over the failure's own
+        error. But if that part is only a stream's record, a full store is reported as such."""
         may_have_changed_store = self.commit.may_have_change or self.earlier_runs.may_have_part
         if isinstance(self.failure, StoreFull) and not may_have_changed_store:
             return own_copy(self.failure)
@@ -285,7 +289,8 @@ class ActorCall:
             log_error("%s has ended, and does not resume: %s", self.name, error)
 
     def next_run(self) -> ActorCall:
-        """Returns a new run of this call, for the object that was rebuilt from the store."""
+        """Returns a new run of this call, for the object that was rebuilt from the store. Each run sets the other
+        fields anew, such as `task_id` and `is_timer`."""
         if self.has_committed_part:
             earlier = EarlierRuns.COMMITTED
         elif self.may_have_committed_part:

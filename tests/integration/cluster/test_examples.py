@@ -73,9 +73,10 @@ def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, env
     assert "SIGKILL" in code, "the README shows no example that kills the leader"
     assert "A second run prints 3 and 4" in readme.read_text()
     program = tmp_path / "readme.py"
-    for run, counts in enumerate(["1\n2\n1 ", "3\n4\n2 "][:runs], start=1):
+    second_output = output.replace("1\n2\n", "3\n4\n").replace("1 in the history", "2 in the history")
+    for run, expected in enumerate([output, second_output][:runs], start=1):
         program.write_text(code.replace("kv.shutdown()", "kv.shutdown(delete_data=True)") if run == runs else code)
-        assert printed_by(program, environment) == output.replace("1\n2\n1 ", counts)
+        assert printed_by(program, environment) == expected
 
 
 def test_the_quickstart_and_the_guide_print_what_they_say(tmp_path: Path, environment: dict[str, str]) -> None:

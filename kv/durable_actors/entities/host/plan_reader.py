@@ -1,7 +1,16 @@
 """Keeps what a host knows of its collection's plan (collection_keys.py): above all, whether the plan names it.
 
-Each deployment starts its hosts with a new random *generation*, and then writes a plan with that generation and a list
-of the earlier ones. The plan *names* the hosts of its own generation, which are the *successors* of the earlier hosts.
+The hosts that one deployment starts are a *generation*, with a random name. The deployment then writes a plan with that
+generation and a list of the earlier ones. The plan *names* the hosts of its own generation, which are the *successors*
+of the earlier hosts. So a host is in one of four states:
+
+                                               is_named    is_replaced    was_named
+    new, and its plan is not written yet          no           no            no
+    serving                                       yes          no            yes
+    replaced by a later deployment                no           yes           yes
+    restarted by Ray after its replacement        no           yes           no
+
+A host in the last state has no entities, so host_actor.py ends it early if it holds resources.
 
 A host that the plan does not name forwards its calls, but only by a plan that was just read. With cached plans, two
 hosts could each take the other for the present one, and pass a call back and forth. In an outage, a host therefore
@@ -49,7 +58,8 @@ class PlanReader:
         self._on_read = on_read
         self._since_s = clock()
         """When `is_named` has changed last."""
-        self._read_count = 0
+        self._begun_count = 0
+        """How many reads have begun."""
         self._reading = asyncio.Lock()
 
     @property
@@ -58,25 +68,29 @@ class PlanReader:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether `graceful_shutdown_timeout_s` has passed since the deployment that has named or replaced the host."""
+        """Whether `graceful_shutdown_timeout_s` has passed since the deployment that has named or replaced the host.
+
+        A replaced host then gives up even its busy entities. A named host then restarts an earlier one that hangs."""
         timeout_s = 0 if self.present is None else self.present.graceful_shutdown_timeout_s
         return timeout_s is not None and self._clock() >= self._since_s + timeout_s
 
     async def read(self) -> None:
         """Returns after a read that has begun after this call. Calls that arrive together share one read. An outage
         raises nothing, because it reaches the user in other ways."""
-        await asyncio.shield(self._read_unless_begun(self._read_count))
+        # Other calls may rely on this read, so a cancellation of this call must not end it.
+        await asyncio.shield(self._read_unless_begun(self._begun_count))
 
-    async def _read_unless_begun(self, read_count: int) -> None:
+    async def _read_unless_begun(self, begun_count_at_arrival: int) -> None:
         async with self._reading:
-            if self._read_count == read_count:
-                self._read_count += 1
-                try:
-                    self._adopt(await asyncio.to_thread(self._read_blocking))
-                except RaftActorsError:
-                    knows_successor = self.present is not None and self._is_among(self.present.earlier)
-                    if not knows_successor:
-                        self.present = self.own
+            if self._begun_count > begun_count_at_arrival:
+                return  # another call has made a whole read while this one waited for the lock
+            self._begun_count += 1
+            try:
+                self._adopt(await asyncio.to_thread(self._read_blocking))
+            except RaftActorsError:
+                knows_successor = self.present is not None and self._is_among(self.present.earlier)
+                if not knows_successor:
+                    self.present = self.own  # by its own plan, the host runs its calls itself
 
     def _read_blocking(self) -> CollectionPlan | None:
         value = self._shared.connection().store.get(self._key, None, timeout_s=PLAN_TIMEOUT_S)

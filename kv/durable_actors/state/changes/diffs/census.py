@@ -5,6 +5,11 @@ qualifies, whereas `[(1, [])]` raises `NotDiffable`. `take_census` walks the ite
 scalars, objects and classes, in a `Census`. From those counts, container.py estimates a diff's growth, and notices a
 shared item or a renamed class. `FrozenFields` notices code that changes a frozen dataclass after all.
 
+A level is held as *columns*: lists of objects that are probably alike. The first level has the container's items, or a
+dict's keys and its values. Above, the second level is `[1, "a", 2, "b"]`. Four kinds of objects qualify (kinds.py):
+*scalars*, such as numbers and strings; *constants*, such as dates and enum members; tuples and frozensets; and
+*records*, which here are named tuples and frozen dataclasses.
+
 Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
 functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.
 """
@@ -63,6 +68,7 @@ class Census:
 def take_census(columns: list[list[Any]]) -> Census:
     """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not immutable."""
     census = Census()
+    # A diff may add only one item. With 1,000 more, a single large item does not break the limit for the average.
     parts_max = PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
     for _ in range(DEPTH_MAX):  # each pass counts one level, and replaces `columns` by the next level's parts
         parts = []
@@ -109,7 +115,8 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
         return []
     census.identities.update(map(id, items))
     del census.identities[id(())]  # Python has only one empty tuple, also after a load
-    if not issubclass(cls, tuple | frozenset):
+    is_dataclass = not issubclass(cls, tuple | frozenset)
+    if is_dataclass:
         census.dataclasses.append(items)
         return _fields_of(items)
     base: Any = frozenset if cls is frozenset else tuple  # a named tuple may have an `__iter__` of its own
