@@ -83,7 +83,8 @@ class StreamItems:
 class ActorCall:
     """One run of a call, including the tasks that it starts and the methods that it invokes on `self`.
 
-    Other code that changes the state or waits for a commit, such as a periodic save, is represented by an `ActorCall` too."""
+    Other code that changes the state or waits for a commit, such as a periodic save, is represented by an `ActorCall`
+    too."""
 
     name: str
     id: str | None = None
