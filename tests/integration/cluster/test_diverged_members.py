@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.errors import OperationError, Overloaded
+from raft_actors.errors import OperationError, Overloaded, Timeout
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.cli.main import cli
 from tests.support.cluster.world import PATIENCE_S, eventually
@@ -49,7 +49,8 @@ def test_random_results_are_found_in_an_idle_group_and_recovered_timing_sensitiv
     leader = eventually(lambda: next((row for row in group.status() if row.divergence), None), within_s=10.0)
     assert "not deterministic" in str(leader.error)
     for call in (partial(group.submit, b"b"), partial(group.query, b"")):
-        with pytest.raises(Overloaded, match="not deterministic"):
+        # If the second ends while an attempt is under way, the client cannot know that this attempt is rejected too.
+        with pytest.raises((Overloaded, Timeout), match="not deterministic"):
             call(timeout_s=1.0)
     with pytest.raises(OperationError, match="not deterministic"):
         ray.get(group.peers[leader.id].start.remote(b"b"))

@@ -117,7 +117,7 @@ def _values(classes: dict[str, type]) -> list[Any]:
     make("Condition", make("ConditionKind", 1), "key", 7)
     make(
         "Config",
-        raft=make("RaftConfig", heartbeat_interval_ms=100),
+        raft=make("RaftConfig", heartbeat_interval_ms=100, log_bytes_max=2**30),  # the default up to 2.1
         limits=make("Limits", key_bytes_max=1000),
         sessions=make("SessionLimits", sessions_max=500),
     )
