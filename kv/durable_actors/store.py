@@ -8,10 +8,11 @@ change, only this file has to follow. A rule in tests/repository/rules.py keeps 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raft_actors.client.generations import SameGeneration
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.client import Client, _rebuild
@@ -225,6 +226,21 @@ def read_page(
     """Returns one page of a scan, with the keys' versions, and whether more keys follow."""
     page = store._calls.wait(store._requests.page(prefix, after, limit), timeout_s)
     return page.items, page.more
+
+
+def scan_with_versions(
+    store: Client, prefix: str, limit: int, timeout_s: float | UseDefault = USE_DEFAULT
+) -> Iterator[tuple[str, Versioned[Encoded]]]:
+    """Like `Client.scan_iter`, but yields each value undecoded and with its version. `limit` and `timeout_s` apply to
+    each page. Raises `GenerationChanged` if the store is restored between two pages."""
+    generation = SameGeneration()
+    last_key = None
+    while True:
+        page = store._calls.wait(store._requests.page(prefix, last_key, limit).within(generation), timeout_s)
+        yield from page.items.items()
+        if not page.more:
+            return
+        last_key = next(reversed(page.items))
 
 
 def read_ranges(store: Client, ranges: Iterable[Sequence[str]]) -> list[dict[str, Versioned[Encoded]] | None]:

@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.messages.stored import (
     timer_of_message,
 )
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, read_page, time_of_day_ms
+from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, scan_with_versions, time_of_day_ms
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING
@@ -123,16 +123,11 @@ def _scan(
         prefix = messages_prefix(key.removesuffix("/") + "/")
     else:
         prefix = ActorKeys(key).messages
-    last_key = None
-    has_more = True
-    while has_more:
-        page, has_more = read_page(store, prefix, last_key, KEYS_AT_ONCE, timeout_s)
-        for message_key, found in page.items():
-            stored = StoredMessage.decode_leniently(decode_listed(found.value, False))
-            message = _described(store, message_key, stored, with_arguments=with_arguments)
-            time_ms = stored.attempt_ms if message.is_failed else (stored.due_ms or stored.sent_ms)
-            yield _Row(message, _Rank(not message.is_failed, time_ms, found.version))
-            last_key = message_key
+    for message_key, found in scan_with_versions(store, prefix, KEYS_AT_ONCE, timeout_s):
+        stored = StoredMessage.decode_leniently(decode_listed(found.value, False))
+        message = _described(store, message_key, stored, with_arguments=with_arguments)
+        time_ms = stored.attempt_ms if message.is_failed else (stored.due_ms or stored.sent_ms)
+        yield _Row(message, _Rank(not message.is_failed, time_ms, found.version))
 
 
 def repeat_message(store: Client, target: str, message_id: str) -> None:

@@ -33,7 +33,13 @@ from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
-from raft_actors.kv.durable_actors.store import read_page, scope_of, stand_in_of, time_of_day_ms, watch_in_pages
+from raft_actors.kv.durable_actors.store import (
+    scan_with_versions,
+    scope_of,
+    stand_in_of,
+    time_of_day_ms,
+    watch_in_pages,
+)
 from raft_actors.kv.errors import HistoryGone
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 from raft_actors.kv.protocol.values import decode_listed
@@ -332,13 +338,8 @@ class Dispatcher:
 
     def _read_versions(self) -> dict[str, int]:
         """Returns the version of each stored message that this dispatcher has to deliver, by key. Blocks."""
-        versions: dict[str, int] = {}
-        while True:
-            last_key = next(reversed(versions), None)
-            page, has_more = read_page(self._store, self._prefix, last_key, KEYS_AT_ONCE)
-            versions |= {key: found.version for key, found in page.items()}
-            if not has_more:
-                return {key: version for key, version in versions.items() if self._has_to_deliver(key)}
+        messages = scan_with_versions(self._store, self._prefix, KEYS_AT_ONCE)
+        return {key: found.version for key, found in messages if self._has_to_deliver(key)}
 
     def _is_quiet(self, stored: dict[str, int]) -> bool:
         """Whether the schedule has exactly these messages, and no delivery is left to wait for."""

@@ -52,6 +52,7 @@ from tests.benchmarks.load import Paced
 from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions
 from tests.benchmarks.stores import wait_until_whole
+from tests.support.kv.waiters import until
 
 EXAMPLES: Final = REPOSITORY / "docs" / "examples"
 BATCH_BYTES: Final = 1_000_000
@@ -274,11 +275,8 @@ class LargeStore:
         names = load_service(EXAMPLES, SimpleNamespace(**functions))
         with self.meter.step("start two hosts, until due timers have fired") as figures, self._puts(figures):
             self._sessions = kv.entities(names["Session"], COLLECTION, hosts=2)
-            until_s = time.monotonic() + PATIENCE_S
             with self._turns():
-                while any(user in self._sessions for user in self._due_users):
-                    assert time.monotonic() < until_s, "a due timer has not fired"
-                    time.sleep(0.5)
+                until(lambda: not any(user in self._sessions for user in self._due_users), PATIENCE_S, poll_s=0.5)
 
     def kill_only_member(self) -> None:
         (member,) = kv.status(STORE, timeout_s=PATIENCE_S).members

@@ -8,12 +8,14 @@ from __future__ import annotations
 import gc
 import hashlib
 import itertools
+import math
 import os
 import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final, NoReturn
@@ -30,6 +32,7 @@ from tests.benchmarks.capacity.sessions import Conversation
 from tests.benchmarks.capacity.tables import HISTORY_TURNS, LIMITS_DIVISOR, TIMER_COUNT, TOKEN_COUNT
 from tests.benchmarks.load import Paced
 from tests.benchmarks.shapes.side import FILL_KEYS, START_TIMEOUT_S, Turn
+from tests.support.kv.waiters import until
 
 DATA: Final = Path("data").resolve()
 """A side runs in a temporary folder."""
@@ -37,6 +40,7 @@ FILLED_BYTES: Final = 8 * 1024 * MIB // LIMITS_DIVISOR
 VALUE_BYTES: Final = 6000
 VALUES_AT_ONCE: Final = 50
 POLL_S: Final = 0.02
+PATIENCE_S: Final = 300.0
 
 
 class Side:
@@ -79,8 +83,8 @@ class Side:
         store = self._start("filled", kv.Config(raft=_scaled_limits()))
         with ended_afterwards("filled"), store, Paced(note_snapshots, round(1 / POLL_S)):
             _fill(store)
-            while kv.status("filled", timeout_s=None).members[0].snapshot is not None:  # one that has begun counts too
-                time.sleep(POLL_S)
+            # A snapshot that has begun counts too.
+            until(lambda: kv.status("filled", timeout_s=PATIENCE_S).members[0].snapshot is None, PATIENCE_S, POLL_S)
             note_snapshots(0)
         assert sizes
         return {"snapshot_share": sum(sizes.values()) / FILLED_BYTES}
@@ -95,8 +99,7 @@ class Side:
         dispatcher = Dispatcher(
             self._timers_store, messages_prefix(PREFIX), InList, _deliver_nothing, _is_of_first_host
         )
-        while not dispatcher.is_synced:
-            time.sleep(POLL_S)
+        until(lambda: dispatcher.is_synced, PATIENCE_S, POLL_S)
         used_s = time.process_time() - began_s
         dispatcher.close()
         own_count = sum(_is_of_first_host(user_id(number)) for number in range(TIMER_COUNT))
@@ -140,13 +143,17 @@ def _scaled_limits() -> RaftConfig:
 
 def _fill(store: kv.Client) -> None:
     value = os.urandom(VALUE_BYTES)
-    key_count = 0
-    while key_count * VALUE_BYTES < FILLED_BYTES:
-        try:
-            store.put_many({user_id(key_count + offset): value for offset in range(VALUES_AT_ONCE)}, timeout_s=None)
-            key_count += VALUES_AT_ONCE
-        except kv.errors.LogFull:  # under a fixed limit, the writes outrun the snapshots
-            time.sleep(0.2)
+    for first in range(0, math.ceil(FILLED_BYTES / VALUE_BYTES), VALUES_AT_ONCE):
+        batch = {user_id(first + offset): value for offset in range(VALUES_AT_ONCE)}
+        until(partial(_try_put_many, store, batch), PATIENCE_S, poll_s=0.2)
+
+
+def _try_put_many(store: kv.Client, batch: dict[str, bytes]) -> bool:
+    try:
+        store.put_many(batch, timeout_s=PATIENCE_S)
+    except kv.errors.LogFull:  # under a fixed limit, the writes outrun the snapshots
+        return False
+    return True
 
 
 def _store_timers(store: kv.Client) -> None:

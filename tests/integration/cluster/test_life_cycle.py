@@ -66,8 +66,7 @@ def session_class(name: str, *, is_async: bool, release: str) -> type:
         def render(self) -> None:
             @ray.remote(num_cpus=0)
             def render(session: Any, gate: Path) -> Any:
-                while not gate.exists():
-                    time.sleep(0.01)
+                eventually(gate.exists)
                 return ray.get(session.read.remote())
 
             self.ref = render.remote(kv.entities(type(self), name)[self.user], Path(self.user).with_name("gate"))

@@ -192,7 +192,7 @@ class SlowToLoad(Tally):
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
         for chunk in chunks:
-            time.sleep(len(chunk) / 2**20)
+            time.sleep(len(chunk) / 2**20)  # the injected fault: loading takes a second for each MiB
 
 
 @pytest.mark.slow_cluster

@@ -57,11 +57,11 @@ def recreate(servers: WatchedServers) -> None:
         servers.group.restore_from(group.save())
 
 
-def until(holds: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + LONG_S
+def until(holds: Callable[[], bool], within_s: float = LONG_S, poll_s: float = 0.001) -> None:
+    deadline_s = time.monotonic() + within_s
     while not holds():
         assert time.monotonic() < deadline_s
-        time.sleep(0.001)
+        time.sleep(poll_s)
 
 
 @contextmanager

@@ -119,7 +119,7 @@ class Diary:
     def each(self) -> Iterator[Any]:
         yield from self.lines
 
-    def tell(self, names: list[str]) -> Any:
+    def notify(self, names: list[str]) -> Any:
         return kv.entities(type(self), "diaries").map("write", names, [self.name] * len(names))
 
     @kv.once(by="number")
@@ -142,7 +142,7 @@ class AsyncDiary(Diary):
         await asyncio.sleep(0)
         return self._write(line)
 
-    async def tell(self, names: list[str]) -> Any:
+    async def notify(self, names: list[str]) -> Any:
         return await kv.entities(type(self), "diaries").aio.map("write", names, [self.name] * len(names))
 
     @kv.once(by="number")
@@ -188,7 +188,7 @@ def test_each_result_is_captured_before_the_next_row_and_returned_in_order(cls: 
     assert asyncio.run(diaries.aio.map("read", ("bob", "ann"))) == [["b"], ["a", "c"]]
     assert diaries.map("write", [], []) == []
     assert diaries.map("pop_from", ["ann"] * 2, [[1, 2]] * 2) == [2, 2]
-    assert diaries.map("tell", ["ann"], [["bob", "cy"]]) == [[["b", "ann"], ["ann"]]]
+    assert diaries.map("notify", ["ann"], [["bob", "cy"]]) == [[["b", "ann"], ["ann"]]]
 
 
 @pytest.mark.parametrize(
@@ -234,14 +234,14 @@ def test_a_bad_call_raises_before_anything_is_sent(pieces: list[Any]) -> None:
 def test_a_sync_entity_that_maps_over_itself_gets_an_error_instead_of_a_deadlock() -> None:
     diaries = start()
     with pytest.raises(kv.errors.InvalidArgument, match="leave 'ann' out"):
-        diaries["ann"].tell.remote(["bob", "ann"]).result(LONG_S)
-    assert diaries["ann"].tell.remote(["bob"]).result(LONG_S) == [["ann"]]
+        diaries["ann"].notify.remote(["bob", "ann"]).result(LONG_S)
+    assert diaries["ann"].notify.remote(["bob"]).result(LONG_S) == [["ann"]]
     namesake = kv.entities(Diary, "others", hosts=1)["ann"]
-    assert namesake.tell.remote(["ann"]).result(LONG_S) == [["ann"]]
+    assert namesake.notify.remote(["ann"]).result(LONG_S) == [["ann"]]
 
 
 def test_an_async_entity_may_map_over_itself() -> None:
-    assert start(AsyncDiary)["ann"].tell.remote(["ann"]).result(LONG_S) == [["ann"]]
+    assert start(AsyncDiary)["ann"].notify.remote(["ann"]).result(LONG_S) == [["ann"]]
 
 
 def test_the_blocking_form_is_rejected_on_an_event_loop() -> None:

@@ -23,7 +23,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client import shared_client
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.admin import copying, inspection
+from raft_actors.kv.durable_actors.admin import copying, inspection, repairing
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, messages_prefix
@@ -62,7 +62,7 @@ from tests.support.kv.durable import (
     queued,
     settle,
 )
-from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.waiters import LONG_S, restore, until
 
 RUNS: list[Any] = []
 """The arguments of each run of `note` and `try_to_note`, committed or not."""
@@ -1274,6 +1274,19 @@ def test_failed_messages_are_listed_and_repeated_in_the_order_of_their_failure(
         kv.admin.repeat_message(store, message.target, message.id)
     rig.clock.advance(0)
     assert actor.notes == [*"01234", *"01234"]
+
+
+def test_a_listing_raises_if_the_store_is_restored_between_its_pages(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repairing, "KEYS_AT_ONCE", 1)
+    diary().later("a", "b", delay_s=10)
+    stop(rig)
+    messages = repairing.scan_messages(store, None, timeout_s=LONG_S)
+    next(messages)
+    restore(rig.servers, rig.servers.group.save(), pause_ms=0)
+    with pytest.raises(kv.errors.GenerationChanged):
+        next(messages)
 
 
 def test_timers_with_one_due_time_are_listed_in_the_order_in_which_they_run(rig: DurableRig, store: kv.Client) -> None:
