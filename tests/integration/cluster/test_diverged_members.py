@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
@@ -13,9 +14,10 @@ from click.testing import CliRunner
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.errors import OperationError, Overloaded, Timeout
+from raft_actors.errors import OperationError, Overloaded
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.cli.main import cli
+from raft_actors.retry import RetryTimer
 from tests.support.cluster.world import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster")]
@@ -48,9 +50,12 @@ def test_random_results_are_found_in_an_idle_group_and_recovered_timing_sensitiv
     group.submit(b"a")
     leader = eventually(lambda: next((row for row in group.status() if row.divergence), None), within_s=10.0)
     assert "not deterministic" in str(leader.error)
+    # An attempt that is unanswered at the deadline rightly gives `Timeout`. So the first backoff outlasts the deadline.
+    one_attempt = mock.patch.object(
+        RetryTimer, "grow", lambda timer, now_ms, _: setattr(timer, "until_ms", now_ms + 2000)
+    )
     for call in (partial(group.submit, b"b"), partial(group.query, b"")):
-        # If the second ends while an attempt is under way, the client cannot know that this attempt is rejected too.
-        with pytest.raises((Overloaded, Timeout), match="not deterministic"):
+        with one_attempt, pytest.raises(Overloaded, match="not deterministic"):
             call(timeout_s=1.0)
     with pytest.raises(OperationError, match="not deterministic"):
         ray.get(group.peers[leader.id].start.remote(b"b"))
