@@ -418,7 +418,8 @@ def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> No
     """Stop a store and keep its data.
 
     `raft-kv start` resumes the store later. A store with an archive first uploads its latest writes. Without
-    --timeout, that upload and the members' last snapshot give up only after 30 seconds without progress.
+    --timeout, that upload and the members' last snapshot give up only after 30 seconds without progress. The
+    snapshot of your own state machine gives up after 600 seconds without progress, even with --timeout.
     """
     if delete_data and not yes:
         click.confirm(

@@ -88,7 +88,8 @@ class RayPeer(Peer):
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
     shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
-    await_followers = ray.method(concurrency_group="save")(Peer.await_followers)
+    # Not in "save", whose one thread may still wait for a snapshot that the shutdown has given up.
+    await_followers = ray.method(concurrency_group="ask")(Peer.await_followers)
     ask = ray.method(concurrency_group="ask")(Peer.ask)
     end_archive = ray.method(concurrency_group="ask")(Peer.end_archive)
     _member = "?"

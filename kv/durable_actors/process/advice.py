@@ -13,9 +13,10 @@ import logging
 import threading
 import time
 import zlib
-from typing import Final, NamedTuple
+from typing import Final
 
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.layout import LoggedWarning
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -40,17 +41,9 @@ RESUME_A_LOOP: Final = (
 )
 
 
-class LoggedText(NamedTuple):
-    time_s: float
-    """Seconds since 1970."""
-    text: str
-    is_event: bool
-    """True for `log_error` and `warn_of_event`, and False for the advice of `warn_once`."""
-
-
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
-LOGGED: Final[dict[str, LoggedText]] = {}
+LOGGED: Final[dict[str, LoggedWarning]] = {}
 """This process's warnings, and its latest event of each kind, by a hash of the kind. An event's kind is its message
 before formatting. A warning's kind also includes its subject."""
 HAS_NEWS: Final = threading.Event()
@@ -101,5 +94,5 @@ def without_secrets(failure: BaseException) -> str:
 
 def _keep(kind: str, text: str, *, is_event: bool) -> None:
     kind_hash = zlib.crc32(kind.encode(errors="replace"))
-    LOGGED[f"{kind_hash:08x}"] = LoggedText(time.time(), text, is_event)
+    LOGGED[f"{kind_hash:08x}"] = LoggedWarning(time.time(), text, is_event)
     HAS_NEWS.set()

@@ -144,16 +144,23 @@ class FinalSnapshot:
         """Waits until a restore from the archive would begin with a snapshot that covers `index`."""
         deadline = Deadline(timeout_s, FLUSH_TIMEOUT_S)
         led_s = time.monotonic()
+        archived_index = 0
         while True:
             logs = self._poll(deadline, archive_index=index).values()
-            if any(log.archived_snapshot_index >= index for log in logs):
+            newest_index = max((log.archived_snapshot_index for log in logs), default=0)
+            if newest_index >= index:
                 return
+            if newest_index > archived_index and deadline.is_default:
+                # An older snapshot has arrived, so the count of uploaded bytes begins at 0 again.
+                deadline = Deadline(timeout_s, FLUSH_TIMEOUT_S)
+                archived_index = newest_index
             now_s = time.monotonic()
             error = next(filter(None, (log.archive_error for log in logs)), None)
             if error is None and any(log.final_index for log in logs):
                 led_s = now_s
             if deadline.has_passed or now_s - led_s > SNAPSHOT_STALL_S:
-                raise _StepFailed(f"the archive did not get the snapshot: {error or 'flush_timeout_s has passed'}")
+                cause = error or f"the upload did not end {deadline.describe()} (see flush_timeout_s)"
+                raise _StepFailed(f"the archive did not get the snapshot: {cause}")
             time.sleep(POLL_S)
 
     def _poll(self, deadline: Deadline, archive_index: int = 0) -> dict[MemberId, ClosedLog]:

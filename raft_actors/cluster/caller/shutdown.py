@@ -218,6 +218,9 @@ def _stop_keeper_and_members(
             return [OVERTAKEN], None
     # A user's state gets no snapshot but the final one, because the members may not agree on that state.
     if not has_user_class and not delete_data:
+        if flush:
+            for peer in peers_of(group).values():
+                begin(peer, "drain_archive", 0.0)  # the upload of the last writes must not wait for a slow snapshot
         # Before the flush, because the members reject writes only for a minute after it.
         _shorten_replay(peers_of(group), timeout_s, on_poll)
         if process_id is not None and find_actor(keeper_name(group)) not in (None, keeper):
@@ -252,8 +255,6 @@ def _shorten_replay(
 ) -> None:
     """Has each member with a long log take a snapshot. That only shortens the next start, so a failure is ignored."""
     deadline = Deadline(timeout_s, STEP_TIMEOUT_S)
-    for peer in peers.values():
-        begin(peer, "drain_archive", 0.0)  # the upload of the last writes must not wait for a slow snapshot
     asked = (begin(peers[each], "shorten_replay", SNAPSHOT_S_MAX) for each in _answering(peers))
     calls = [call for call in asked if call is not None]
     while len(wait_for_all(calls, POLL_S)) < len(calls):

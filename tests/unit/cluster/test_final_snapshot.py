@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import deadline
 from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
@@ -109,6 +110,19 @@ def test_only_members_that_agree_take_the_snapshot_and_each_failure_is_a_warning
     assert members.saving == saving
     assert took_s <= members.now_s <= took_s + 2
     assert warning in caplog.text if warning else not caplog.text
+
+
+def test_the_upload_of_the_final_snapshot_may_follow_that_of_an_older_one(
+    members: Members, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def close_log(member: int, closed_s: float, _: int = 0) -> object:
+        uploaded_index = [1, 5, 9][int(members.now_s // 100)]  # each upload takes 100 s
+        return Members.close_log(members, member, closed_s, uploaded_index)
+
+    monkeypatch.setattr(members, "close_log", close_log)
+    final = FinalSnapshot("bank", MEMBERS, MEMBERS, on_poll=lambda limit: limit.note("bytes", members.now_s % 100))
+    final.take(upload_s=USE_DEFAULT)
+    assert (members.now_s, caplog.text) == (200, "")
 
 
 def test_an_interrupted_shutdown_opens_the_logs_again(members: Members) -> None:

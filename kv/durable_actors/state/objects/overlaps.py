@@ -170,7 +170,8 @@ def _candidates(loose: list[object], saved: list[object]) -> list[object]:
     another buffer has the same owner."""
     owners = [owner_of(buffer) for buffer in loose]
     buffer_count_by_owner = Counter(map(id, owners))
-    if any(map(is_tensor_storage, loose)):
+    loose_classes = set(map(type, loose))
+    if any(hasattr(cls, "data_ptr") for cls in loose_classes):
         # A tensor from `torch.from_numpy` hides its owner, which may be any buffer.
         candidates = buffers_among(saved)
     else:
@@ -252,8 +253,10 @@ def overlapping_between(pickler: pickle.Pickler, loose: list[object], others: li
 
     `loose`: the pickler's loose buffers. `others`: the objects of other pickles."""
     other_buffers = buffers_among(others)
+    if not other_buffers:
+        return []
     all_loose = [*loose, *filter(is_loose, other_buffers)]
-    if not other_buffers or not all_loose:
+    if not all_loose:
         return []
     written = cpython.written_by(pickler)
     outside_ids = set(map(id, other_buffers)).difference(map(id, written))

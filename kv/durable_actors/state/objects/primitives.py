@@ -186,13 +186,11 @@ class PrimitiveReducer:
         permits.last_balance = balance
         permits.highest_balance = max(permits.highest_balance, balance)
 
-        # One author may release what another has acquired. So the charges are cut down to the permits that are out.
-        out_count = permits.highest_balance - balance
         still_held = Counter[Author]()
         for holder, count in permits.charged.items():
-            held_count = min(count, out_count)
+            # Background work never ends. If calls release what it acquires, its charge would grow without a limit.
+            held_count = min(count, permits.highest_balance - balance) if holder.is_background else count
             if holder.is_open and held_count > 0:
                 still_held[holder] = held_count
-                out_count -= held_count
         permits.charged = still_held
         return balance + permits.charged.total()

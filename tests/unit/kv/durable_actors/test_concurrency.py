@@ -302,6 +302,23 @@ async def test_a_permit_that_a_task_acquires_and_a_call_releases_is_saved_once(s
 
 
 @on_a_loop
+async def test_a_signal_that_an_open_call_has_taken_is_saved_beside_a_later_one(store: kv.Client) -> None:
+    async def consume(self: Any) -> None:
+        await self.signals.acquire()
+        await self.go.wait()
+
+    counter = Counter()
+    counter.run(lambda self: setattr(self, "signals", asyncio.Semaphore(1)))
+    consuming = begin("a", counter.do, consume)
+    await settle()
+    counter.run(lambda self: self.signals.release())
+    saved = await asyncio.to_thread(kv.read_durable, store, "it")
+    counter.run(open_the_way)
+    await consuming
+    assert saved["signals"]._value == 2
+
+
+@on_a_loop
 async def test_a_permit_that_is_handed_to_a_waiter_is_free_and_one_that_a_call_has_left_acquired_is_state() -> None:
     async def acquire(self: Any) -> None:
         await self.slots.acquire()
