@@ -150,6 +150,12 @@ def _quoted(key: str) -> str:
     return quote(key, safe="", errors="surrogatepass")
 
 
+def unquoted(quoted_key: str) -> str:
+    """Reverses `_quoted`."""
+    # `unquote` is slow unless it finds no escape, and in most keys only the slashes are escaped.
+    return unquote(quoted_key.replace("%2F", "/"), errors="surrogatepass")
+
+
 def data_prefix(key_prefix: str) -> str:
     """Returns the prefix of the generations of all actors whose keys begin with `key_prefix`."""
     return DATA + _quoted(key_prefix)
@@ -168,7 +174,7 @@ def state_of_key(store_key: str) -> str | None:
     for prefix in (DATA, MESSAGES):
         if store_key.startswith(prefix):
             quoted_key, _, _ = store_key.removeprefix(prefix).partition("/")
-            return unquote(quoted_key)
+            return unquoted(quoted_key)
     return None
 
 

@@ -18,9 +18,8 @@ import hashlib
 import os
 import time
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
-from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, damaged
+from raft_actors.kv.durable_actors.layout import MESSAGES, ActorKeys, damaged, unquoted
 from raft_actors.kv.errors import ValueUnreadable
 
 
@@ -107,8 +106,7 @@ def failed_message_key(target: str, message: StoredMessage) -> str:
 def target_of_message(message_key: str) -> str:
     """Returns the key of the actor for which a message waits."""
     quoted, _, _ = message_key.removeprefix(MESSAGES).partition("/")
-    # `unquote` is slow unless it finds no escape, and in most keys only the slashes are escaped.
-    return unquote(quoted.replace("%2F", "/"), errors="surrogatepass")
+    return unquoted(quoted)
 
 
 def id_of_message(message_key: str) -> str:

@@ -36,6 +36,8 @@ from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttrib
 from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
+SEARCHED_OBJECTS_MAX: Final = 1000
+"""The most objects of one attribute that each load of an entity searches for a placement group."""
 _NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKind.HANDLE)
 """The kinds of objects that `_copy` passes through uncopied, because a copy would not work, as with a thread."""
 
@@ -67,7 +69,8 @@ class StateInstaller:
         """For an entity. A durable actor removes the groups of its previous `__init__` (process/placement_groups.py).
         An entity removes none, because the other entities in its process may share a group."""
         for name, value in self.created.attributes.items():
-            if any(kind_of(part) is TypeKind.PLACEMENT_GROUP for part in reachable([value], self._live.actor)):
+            parts = reachable([value], self._live.actor, SEARCHED_OBJECTS_MAX)
+            if any(kind_of(part) is TypeKind.PLACEMENT_GROUP for part in parts):
                 warn_once(
                     "%s holds a placement group of __init__, which runs again each time that the entity is loaded. The "
                     "saved one then replaces the new one, whose resources stay reserved: list the attribute in "

@@ -69,9 +69,12 @@ async def run_rows(
             return [RowFailure.of("not_applied", error, text)] * group.begun_count
         # An earlier attempt may have committed, and may have run more rows than this one.
         return [RowFailure.of("unknown", error, text)] * len(rows)
-    outcomes: list[RowOutcome] = [pack(value) for value in values]
-    for position in raised_positions:
-        outcomes[position] = RowFailure.of("raised", values[position], group.tracebacks.get(position, ""))
+    outcomes: list[RowOutcome] = []
+    for position, value in enumerate(values):
+        if position in raised_positions:
+            outcomes.append(RowFailure.of("raised", value, group.tracebacks.get(position, "")))
+        else:
+            outcomes.append(pack(value))
     return outcomes
 
 
