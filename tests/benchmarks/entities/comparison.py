@@ -20,13 +20,17 @@ from tests.benchmarks.entities.workloads import (
     INACTIVE,
     LARGE,
     LIVE,
+    OPEN_CALLS,
     PLAIN,
     SINGLE_CALLS,
     WAKING_LIVE_MAX,
     Activating,
+    ActorCalls,
     Calls,
     CallsBesideAnEmptyActor,
+    FirstCalls,
     Herd,
+    Puts,
     Quotas,
     Reading,
     Rows,
@@ -52,10 +56,14 @@ from tests.benchmarks.shapes.turns import (
 
 RESTATE: Final = "Restate"
 _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
+    "put": Puts,
+    "actor": ActorCalls,
     "lone": partial(Calls, name="lone", count=1, open_max=1),
     "live": partial(Calls, name="live"),
     "map-wide": partial(Rows, name="map-wide", count=1000, rows_each=1),
     "map-deep": partial(Rows, name="map-deep", count=20, rows_each=25),
+    "new-lone": partial(FirstCalls, name="new-lone", open_max=1),
+    "new-64": partial(FirstCalls, name="new-64", open_max=OPEN_CALLS),
     "waking": partial(Calls, name="waking", live_max=WAKING_LIVE_MAX),
     "herd": Herd,
     "calls-quota": Quotas,
@@ -111,6 +119,8 @@ class _Measure(NamedTuple):
 _MEASURES: Final = (
     _Measure("rows a second, one for each of 1,000 entities", "map-wide", "per_s", must=2, aim=3),
     _Measure("rows a second, 25 for each of 20 entities", "map-deep", "per_s", must=20, aim=50),
+    _Measure("first calls of new entities a second, one at a time", "new-lone", "per_s", must=1.6, aim=2.5),
+    _Measure("first calls of new entities a second, 64 in flight", "new-64", "per_s", must=1.2, aim=2),
     _Measure("calls a second of live entities", "live", "per_s"),
     _Measure("CPU time of a live call, ms", "live", "cpu_ms"),
     _Measure("CPU time of a call that activates its entity, ms", "waking", "cpu_ms"),
@@ -119,6 +129,8 @@ _MEASURES: Final = (
     _Measure("longest call beside 600 overdue timers, s", "herd", "longest_s"),
     _Measure("time until those timers have all run, s", "herd", "timers_s"),
     _Measure("a lone caller of an entity, calls a second", "lone", "per_s"),
+    _Measure("a lone caller of a durable actor, calls a second", "actor", "per_s"),
+    _Measure("a lone caller of the store, puts a second", "put", "per_s"),
 )
 
 

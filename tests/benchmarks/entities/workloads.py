@@ -198,6 +198,57 @@ class Rows:
         self._sessions.stop()
 
 
+class FirstCalls:
+    """Calls entities of one host that do not exist yet, with `open_max` calls in flight."""
+
+    def __init__(self, store: str, name: str, open_max: int) -> None:
+        self._sessions = _sessions(store, name, hosts=1)
+        self._new_ids = itertools.count()
+        self._open_max = open_max
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        return timed(lambda: _call_each(self._sessions, during(seconds, self._new_ids), self._open_max))
+
+    def close(self) -> None:
+        self._sessions.stop()
+
+
+class ActorCalls:
+    """Calls a durable actor, one call at a time."""
+
+    def __init__(self, store: str) -> None:
+        durable = kv.durable(store=store, key="lone-actor")(type("LoneCounter", (Counter,), {}))
+        self._actor: Any = ray.remote(num_cpus=0)(durable).remote()
+        ray.get(self._actor.call.remote())
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        return timed(lambda: _call_each({"0": self._actor}, during(seconds, itertools.repeat(0)), open_max=1))
+
+    def close(self) -> None:
+        ray.kill(self._actor)
+
+
+class Puts:
+    """Puts values of 100 bytes from the driver, one at a time."""
+
+    def __init__(self, store: str) -> None:
+        self._client = kv.connect(store)
+
+    def turn(self, candidate: str, seconds: float) -> Turn:
+        return timed(lambda: self._put_each(during(seconds, itertools.cycle(range(ENTITY_COUNT)))))
+
+    def _put_each(self, numbers: Iterable[int]) -> int:
+        """Returns the number of puts."""
+        count = 0
+        for number in numbers:
+            self._client.put(f"puts/{number}", "x" * 100)
+            count += 1
+        return count
+
+    def close(self) -> None:
+        self._client.close()
+
+
 class _EmptyActor:
     async def call(self) -> None: ...
 
