@@ -479,7 +479,7 @@ class atomic:
 
     async def __aenter__(self) -> None:
         live = await _live_object(self._actor, Suspending())
-        if not live.scheduler.is_alone():
+        if not live.scheduler.is_in_hold():
             self._block = nested.AtomicBlock(live, Suspending(), self._function)
             await self._block.begin()
 

@@ -361,7 +361,7 @@ class RecordedEnding:
     """"partial": the call had not ended yet, but some of its changes were saved."""
     data: bytes | None = None
     """The encoded result or exception. None: it could not be encoded, or is no longer kept."""
-    arguments: str | None = None
+    once_fingerprint: str | None = None
     """The fingerprint of the arguments of a `once` call. None: the call is identified by Ray's task id."""
     paths: tuple[str, ...] = ()
     """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
@@ -383,9 +383,9 @@ class RecordedEnding:
         - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments], to which
           a `task_id` is added
         """
-        if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
+        if self.kind == "returned" and self.data is not None and self.once_fingerprint is None and not self.paths:
             return self.data
-        fields: list[object] = [self.kind, self.paths or self.data, self.arguments]
+        fields: list[object] = [self.kind, self.paths or self.data, self.once_fingerprint]
         if self.task_id:
             fields.append(self.task_id)
         return fields
@@ -396,8 +396,8 @@ class RecordedEnding:
         match value:
             case bytes():
                 return RecordedEnding("returned", value)
-            case [kind, data_or_paths, arguments, *rest]:
-                ending = RecordedEnding(kind, arguments=arguments)
+            case [kind, data_or_paths, fingerprint, *rest]:
+                ending = RecordedEnding(kind, once_fingerprint=fingerprint)
                 if rest and isinstance(rest[0], str):
                     ending.task_id = rest[0]
                 if isinstance(data_or_paths, bytes):

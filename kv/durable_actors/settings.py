@@ -121,7 +121,7 @@ class Method:
     names_atomic: bool = False
     """Whether the method's own code uses the name `atomic`, and so probably has a `kv.atomic` block. Only warnings
     depend on this."""
-    is_internal: bool = False
+    is_delivery: bool = False
     """Whether this is no method of the user's, but the library's delivery of messages (messages/delivery.py). Such a
     call has no caller and no call id."""
     repeats_items: bool = False

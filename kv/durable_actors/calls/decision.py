@@ -28,7 +28,9 @@ from typing import Final, Literal, TypeAlias
 
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding, interrupted_stream
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted_stream
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 
 RecordLoss: TypeAlias = Literal["expired", "deleted"] | None
 """How the record of an earlier run may have been lost.
@@ -96,7 +98,7 @@ def _retries_an_exception(call: ActorCall, record: RecordedEnding) -> bool:
     if call.is_duplicate:
         return False  # the repeat arrived while the first run was open, and so is no reaction to the exception
     # Ray's task id is shared only by retries. But the user chooses the id of a `kv.once` call, and may use it again.
-    is_once_call = call.arguments is not None  # the hash of the arguments, which only such a call has
+    is_once_call = call.once_fingerprint is not None
     return call.id is not None and not is_once_call
 
 
@@ -107,7 +109,7 @@ def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEn
     - The call is a stream that wrote a partial record before its first item, which has to be replaced too.
     - The call is a `kv.once` call that has returned, and so must never run again."""
     has_partial_record = call.items is not None and call.items.is_recorded
-    is_returned_once_call = call.arguments is not None and ending.failure is None
+    is_returned_once_call = call.once_fingerprint is not None and ending.failure is None
     return earlier is not None or has_partial_record or is_returned_once_call
 
 

@@ -20,7 +20,7 @@ from collections.abc import Coroutine, Generator
 from contextvars import copy_context
 from typing import Any, Final, NamedTuple
 
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 
 
 class _Emitted(NamedTuple):

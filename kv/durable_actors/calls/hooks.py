@@ -14,7 +14,8 @@ from raft_actors.kv.durable_actors.calls.decision import RecordLoss
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 

@@ -43,8 +43,9 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding, StreamItems, is_a_crash, replay
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, StreamItems
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding, is_a_crash, replay
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
@@ -109,7 +110,7 @@ class DurableInstance(ObjectLifecycle):
             call = ActorCall(name, once_id, fingerprint, method, items=None, measured=measured)
             measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments, hooks)
-        call_id = None if method.is_internal else hooks.call_id(self.process, method)
+        call_id = None if method.is_delivery else hooks.call_id(self.process, method)
         call = ActorCall(name, call_id, None, method, items, measured)
         measured.identified(call.id, is_once=False)
         # A repeat must not run while its first run is open. Two kinds of call need no latch for that: a call without an
@@ -248,10 +249,9 @@ class DurableInstance(ObjectLifecycle):
         """Decides what becomes of the call on this object (decision.py), and does that under the mutex. Returns the
         ending, and the checkpoint that has to be committed before the ending may leave. Even a checkpoint without
         changes checks that this process owns the state, because a restore may have undone a record."""
-        # Only a `kv.once` call has `call.arguments`, a hash. Suppose that such a method `pay(id)` invokes
-        # `super().pay(id)`. With the id in the scope, nested.py runs the inner method as a part of this call, and does
-        # not look for a record.
-        once_ids = frozenset[str]() if call.arguments is None else frozenset({str(call.id)})
+        # Suppose that the `kv.once` method `pay(id)` invokes `super().pay(id)`. With the id in the scope, nested.py
+        # runs the inner method within this call, and does not look for a record.
+        once_ids = frozenset[str]() if call.once_fingerprint is None else frozenset({str(call.id)})
         with live.scheduler.scoped(Scope(call, None, once_ids)):
             await _begin_first_step(waiter, live, call)
             try:
@@ -284,11 +284,13 @@ class DurableInstance(ObjectLifecycle):
                 objection = live.objection_to_answer(call)  # such as that another call is deleting the entity
                 if objection is not None and not isinstance(ending.failure, _STOPS):
                     ending = BodyEnding(failure=objection)
-                is_recorded = needs_record(call, record, ending)
-                return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=call.may_skip_owner_check)
+                must_record = needs_record(call, record, ending)
+                return ending, live.end_call(
+                    call, ending, must_record=must_record, skips_owner_check=call.may_skip_owner_check
+                )
             finally:
                 live.close_call(call)
-                live.scheduler.leave()
+                live.scheduler.end_step()
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """Called before a call that has no record. Write-behind raises `ChangesLost` here, if answered calls were
@@ -382,7 +384,7 @@ def _replayed(
 ) -> tuple[BodyEnding, StateCheckpoint]:
     """Returns the recorded ending of an earlier run, with a checkpoint that checks who owns the state."""
     call.measured.replayed()
-    ending = replay(record, live.codec, call.name, call.arguments, is_stream=method.is_generator)
+    ending = replay(record, live.codec, call.name, call.once_fingerprint, is_stream=method.is_generator)
     return ending, live.checkpoint(call)
 
 

@@ -34,7 +34,8 @@ from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorErro
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.call_errors import own_copy
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings

@@ -26,8 +26,10 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import Outgoing
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
-from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding, replay, undone
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
+from raft_actors.kv.durable_actors.scheduling.call_errors import undone
+from raft_actors.kv.durable_actors.scheduling.endings import ENDINGS, BodyEnding, replay
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -62,8 +64,8 @@ async def begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> context
     """Begins a hold, whether or not the running code has the mutex already. Closing the result ends the hold."""
     stack = contextlib.ExitStack()
     if not live.scheduler.holds_mutex():
-        await live.scheduler.enter(waiter, name)
-        stack.callback(live.scheduler.leave)
+        await live.scheduler.acquire_for_step(waiter, name)
+        stack.callback(live.scheduler.end_step)
     stack.enter_context(live.scheduler.hold())
     stack.enter_context(_counting_open_block(live.scheduler.call))
     return stack
@@ -245,4 +247,4 @@ class AtomicBlock:
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
         self._live.find_changes(block)
         # In a resumable call, a block without changes does not ask the store, so an outage cannot end the loop there.
-        return self._live.checkpoint(block, is_stale=self._live.scheduler.call.is_resumable)
+        return self._live.checkpoint(block, skips_owner_check=self._live.scheduler.call.is_resumable)

@@ -34,7 +34,7 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     block = ActorCall(call.name)
     waiter = Blocking()
     live.find_changes(block)
-    checkpoint = live.checkpoint(block, is_stale=True)  # `is_stale`: without changes, do not contact the store
+    checkpoint = live.checkpoint(block, skips_owner_check=True)  # without changes, do not contact the store
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
@@ -52,7 +52,7 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
     take the mutex, block on that lock, and never give the mutex back. So a method that runs alone keeps the mutex while
     such a lock is held."""
     scheduler = live.scheduler
-    if scheduler.is_alone() and live.has_held_lock():
+    if scheduler.is_in_hold() and live.has_held_lock():
         if scheduler.mutex.is_contended_for_long():
             warn_once(
                 "%s cannot let the waiting calls run, because a lock of the actor is held: release the lock before "

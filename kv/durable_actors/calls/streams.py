@@ -21,7 +21,8 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
-from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.endings import ENDINGS, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
 COMPARE_EVERY_S: Final = 1.0
@@ -124,9 +125,9 @@ class StreamBody:
         if not skips_owner_check:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
 
-        if not needs_record and live.may_send_uncommitted(call, is_stale=skips_owner_check):
+        if not needs_record and live.may_send_uncommitted(call, skips_owner_check=skips_owner_check):
             return None
-        return live.checkpoint(call, is_stale=skips_owner_check)
+        return live.checkpoint(call, skips_owner_check=skips_owner_check)
 
     async def _close(self) -> None:
         """Runs the generator's `finally` blocks as part of the call."""

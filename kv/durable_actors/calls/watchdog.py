@@ -2,8 +2,8 @@
 
 One thread for each process checks the durable objects from time to time, so that a call need not start a timer.
 
-The thread also invokes `ActorCall.on_check` of each running call that has one. The delivery of a message uses that to
-warn when its method keeps other calls waiting (messages/delivery.py).
+The thread also invokes `ActorCall.warn_if_slow` of each running call that has one. The delivery of a message uses that
+to warn when its method keeps other calls waiting (messages/delivery.py).
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class _Watch:
         if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
             return  # a process may have thousands of idle objects
         for call in live.running.copy():
-            on_check = call.on_check
-            if on_check is not None:
-                on_check(now_s)
+            warn_if_slow = call.warn_if_slow
+            if warn_if_slow is not None:
+                warn_if_slow(now_s)
         self._check_long_calls(live, now_s)
         self._check_background_work(live, now_s)
 
     def _check_long_calls(self, live: LiveObject, now_s: float) -> None:
-        running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
+        running = [(call, call.checkpoint_count) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
             if call.method is not None and call.method.may_suspend:

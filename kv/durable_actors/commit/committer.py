@@ -44,7 +44,8 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, DirtyCheckCost, stored_bytes
 from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_s
 from raft_actors.kv.errors import StoreFull
@@ -289,23 +290,26 @@ class Committer:
                 self.answered_s = now_s
             return True
 
-    def add(self, checkpoint: StateCheckpoint, *, is_stale: bool = False) -> None:
+    def add(self, checkpoint: StateCheckpoint, *, skips_owner_check: bool = False) -> None:
         """Puts the checkpoint into the queue, unless its outcome is known already.
 
-        `is_stale`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the lease. If
-        neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed at
-        once.
+        `skips_owner_check`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the
+        lease. If neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed
+        at once.
 
         There is one exception. An entity may load its state without writing the head (`has_taken_head` is False). A
         delayed commit of the entity's previous host could then still apply, and make the loaded state outdated. So no
-        answer may leave until the head is written, even with `is_stale`."""
-        if is_stale and not self.current.has_taken_head:
-            is_stale = checkpoint.call is not None and checkpoint.call.is_internal  # such a call answers nobody
+        answer may leave until the head is written, even with `skips_owner_check`."""
+        if skips_owner_check and not self.current.has_taken_head:
+            # A message's delivery answers nobody.
+            skips_owner_check = checkpoint.call is not None and checkpoint.call.is_delivery
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
                 checkpoint.is_committed = False
-            elif checkpoint.is_awaited_read and (is_stale or self.current.has_lease) and _are_reads(self._queue):
+            elif (
+                checkpoint.is_awaited_read and (skips_owner_check or self.current.has_lease) and _are_reads(self._queue)
+            ):
                 checkpoint.is_committed = True
             else:
                 self._queue.append(checkpoint)

@@ -40,7 +40,8 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import DirtyCheckCost, warn_of_lost_measurement
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
@@ -510,29 +511,31 @@ class LiveObject:
         entity that is deleting itself has one (entities/host/entity_object.py)."""
         return None
 
-    def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
+    def end_call(
+        self, call: ActorCall, ending: BodyEnding, *, must_record: bool, skips_owner_check: bool
+    ) -> StateCheckpoint:
         """Runs the call's last dirty check, records its result or exception (`ending`), and queues a checkpoint.
         Returns that checkpoint, whose commit the answer must wait for.
 
-        `is_recorded`: record the ending even if the call has changed nothing. `is_stale`: the call need not check that
-        this process still owns the state."""
+        `must_record`: record the ending even if the call has changed nothing. `skips_owner_check`: the call need not
+        check that this process still owns the state."""
         call.close()
         self.find_changes(call)
-        return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+        return self._queue_ending(call, ending, must_record=must_record, skips_owner_check=skips_owner_check)
 
     def _queue_ending(
-        self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool
+        self, call: ActorCall, ending: BodyEnding, *, must_record: bool, skips_owner_check: bool
     ) -> StateCheckpoint:
         """The part of `end_call` that follows the dirty check."""
-        if call.id is not None and (call.has_changed or is_recorded):
+        if call.id is not None and (call.has_changed or must_record):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-        return self.checkpoint(call, is_stale=is_stale)
+        return self.checkpoint(call, skips_owner_check=skips_owner_check)
 
-    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+    def may_send_uncommitted(self, stream: ActorCall, *, skips_owner_check: bool) -> bool:
         """Whether a generator's next item may be sent without waiting for a checkpoint. Only the subclass for
-        write-behind ever allows that (write_behind/deferring.py). Asked directly after a dirty check. `is_stale`: as in
-        `end_call`."""
+        write-behind ever allows that (write_behind/deferring.py). Asked directly after a dirty check.
+        `skips_owner_check`: as in `end_call`."""
         return False
 
     def close_call(self, call: ActorCall) -> None:
@@ -542,9 +545,9 @@ class LiveObject:
         if self._author is call:
             self._author = None
 
-    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+    def checkpoint(self, waiting: ActorCall, *, skips_owner_check: bool = False) -> StateCheckpoint:
         """Puts all changes up to the last dirty check into the committer's queue. `waiting`: the call that will wait
-        for the commit. `is_stale`: as in `end_call`."""
+        for the commit. `skips_owner_check`: as in `end_call`."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
         checkpoint.number = self.current.meter.next_checkpoint
@@ -552,7 +555,7 @@ class LiveObject:
         for author in checkpoint.authors:
             if author.is_open and not self.is_discarded:
                 author.note_partial_checkpoint()
-        self.committer.add(checkpoint, is_stale=is_stale)
+        self.committer.add(checkpoint, skips_owner_check=skips_owner_check)
         return checkpoint
 
     def queue_deferred(self) -> None:

@@ -17,7 +17,7 @@ Each commit removes old records, as long as `keep_calls` calls remain. But a rec
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. The id is usually Ray's
 task id. A call of a `kv.once` method (a *`once` call*) takes its id from its arguments instead, so a caller can repeat
-it too. The code recognises such a call by `ending.arguments is not None`.
+it too. Only the ending of such a call has a `once_fingerprint`.
 
 Time here is the actor's *age*: the sum of the times for which the actor's processes (*instances*) have run. An earlier
 instance counts up to the last record that it has committed. So no wall clocks are compared, and time in which the actor
@@ -284,7 +284,7 @@ class RememberedCalls:
         """Yields the endings of each new record. A record belongs to one series, so the `once` calls are taken out of
         `endings`, and come first."""
         groups = [endings]
-        once_ids = [call_id for call_id, ending in endings.items() if ending.arguments is not None]
+        once_ids = [call_id for call_id, ending in endings.items() if ending.once_fingerprint is not None]
         if once_ids:
             once_endings = {call_id: endings.pop(call_id) for call_id in once_ids}
             groups = [once_endings, endings]
@@ -295,7 +295,7 @@ class RememberedCalls:
 
     def _queue_of(self, record: CallsRecord) -> _Records:
         """Returns the list in which this record is kept. A record of release 2.0.0 may mix both kinds of call."""
-        has_once_call = any(ending.arguments is not None for ending in record.endings.values())
+        has_once_call = any(ending.once_fingerprint is not None for ending in record.endings.values())
         series = self._once_series if has_once_call else self._task_series
         return series.own if record.start_ms == self._start_ms else series.found
 
@@ -324,7 +324,7 @@ class RememberedCalls:
             pieces = {f"{stem}{number}": piece for number, piece in enumerate(split(ending.data))}
             record.endings[call_id] = replace(ending, paths=tuple(pieces))
             # The result of a `once` call does not expire, because any later actor may be asked for it.
-            is_once = ending.arguments is not None
+            is_once = ending.once_fingerprint is not None
             for path, piece in pieces.items():
                 changes[path] = piece if is_once else Expiring(piece, ttl_s)
         return free_bytes
@@ -335,7 +335,7 @@ class RememberedCalls:
         already_dropped = set(update.dropped)
         candidates = iter(self._separate_results)
         if size_bytes > free_bytes and self._DROPS_ONCE_RESULTS_LAST:
-            candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
+            candidates = iter(sorted(candidates, key=lambda ending: ending.once_fingerprint is not None))
         for ending in candidates:
             if size_bytes <= free_bytes:
                 break

@@ -187,7 +187,7 @@ def _ids_under(store: Client, records_prefix: str) -> Iterator[str]:
 def _task_ids(endings: Mapping[str, RecordedEnding]) -> Iterator[str]:
     """Yields the id of each call's Ray task. A `kv.once` call is recorded under the user's id instead."""
     for call_id, ending in endings.items():
-        is_once_call = ending.arguments is not None
+        is_once_call = ending.once_fingerprint is not None
         task_id = ending.task_id if is_once_call else call_id
         if task_id:
             yield task_id

@@ -50,11 +50,11 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.owner import KeyChange
 from raft_actors.kv.durable_actors.errors import KeyChanged
 from raft_actors.kv.durable_actors.messages.lock_waits import LockWaits
-from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DueMessage
+from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, renew_event, warn_of_event, warn_once
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
-from raft_actors.kv.durable_actors.scheduling.actor_call import is_a_crash
+from raft_actors.kv.durable_actors.scheduling.endings import is_a_crash
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
@@ -71,9 +71,8 @@ async def deliver(
     message: DueMessage,
     has_queue: Callable[[], bool] = lambda: False,
     hooks: CallHooks = ACTOR_HOOKS,
-) -> bool:
-    """Applies a message, unless it is no longer waiting. Returns False if the method was cancelled while it waited for
-    an `asyncio.Lock`, so that the message has to run again before the target's later messages.
+) -> DeliveryOutcome:
+    """Applies a message, unless it is no longer waiting.
 
     Raises the errors that any call of the target can raise, such as an outage of the store. An error that the message
     itself has caused is stored with the message instead.
@@ -143,12 +142,11 @@ class _Delivery:
             may_suspend=instance.is_async,
             is_stale=True,
             is_exclusive=True,
-            is_internal=True,
+            is_delivery=True,
         )
 
-    async def run(self, instance: DurableInstance, waiter: CallWaiter, hooks: CallHooks) -> bool:
-        """Makes the call, and stores a failed attempt. Returns False only if the method was cancelled at a lock without
-        a change. True does not mean success, but that the target's next message may run."""
+    async def run(self, instance: DurableInstance, waiter: CallWaiter, hooks: CallHooks) -> DeliveryOutcome:
+        """Makes the call, and stores a failed attempt."""
         try:
             ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             # The second try of step 1. Suppose that an object sends a message to itself, and the dispatcher sees the
@@ -158,7 +156,7 @@ class _Delivery:
                 ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             ending.unwrap()
         except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
-            return True
+            return "handled"
         except BaseException as failure:
             if self._latest is None:
                 raise
@@ -168,7 +166,7 @@ class _Delivery:
             exits_the_process = self._has_own_process and isinstance(failure, SystemExit)
             if not exits_the_process:
                 await self._latest.store_attempt(waiter, cause)
-                return True
+                return "handled"
             with contextlib.suppress(RaftActorsError):  # the process has to exit in any case
                 await self._latest.store_attempt(waiter, cause)
             raise
@@ -176,10 +174,10 @@ class _Delivery:
             cause = None  # its traceback may hold this frame
         latest = self._latest
         if latest is None:
-            return True
+            return "handled"
         if latest.failure is not None:
             await latest.report(waiter, latest.failure)
-        return not latest.keeps_place
+        return "postponed" if latest.keeps_place else "handled"
 
     def close(self) -> None:
         """Ends the reference cycles through `method` and through tracebacks, which would keep the target's object."""
@@ -193,7 +191,7 @@ class _Delivery:
     async def _run_async(self, actor: object) -> None:
         live = live_object_of(actor)
         assert live is not None
-        live.scheduler.call.on_check = _BlockedCalls(live, self._has_queue).check
+        live.scheduler.call.warn_if_slow = _BlockedCalls(live, self._has_queue).check
         self._latest = _Run(live, self._due, has_own_process=self._has_own_process)
         await self._latest.apply()
 

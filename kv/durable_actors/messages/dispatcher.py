@@ -29,7 +29,7 @@ from typing import Final
 from raft_actors.client.shared_client import before_exit
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
@@ -83,7 +83,7 @@ class Dispatcher:
         store: Client,
         prefix: str,
         cls: type,
-        deliver: Callable[[DueMessage], Future[bool]],
+        deliver: Callable[[DueMessage], Future[DeliveryOutcome]],
         is_mine: Callable[[str], bool] = lambda _: True,
         *,
         is_blocked: Callable[[], bool] = lambda: False,
@@ -91,8 +91,7 @@ class Dispatcher:
         """Starts the two threads, and does not block.
 
         `cls`: the targets' class.
-        `deliver`: starts a delivery without blocking. Its future gives False if the method was cancelled at a lock
-            (lock_waits.py), so that the message has to run again before the target's later messages.
+        `deliver`: starts a delivery without blocking.
         `is_mine`: whether this dispatcher serves the target with that key. The default accepts every key.
         `is_blocked`: whether deliveries cannot proceed while the thread that calls `settle` waits, for example because
             that thread runs the target's event loop. The default returns False. Only tests need it."""
@@ -274,19 +273,15 @@ class Dispatcher:
                 else:
                     self._changed.wait(min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
 
-    def _note_ending(self, message: DueMessage, delivery: Future[bool]) -> None:
+    def _note_ending(self, message: DueMessage, delivery: Future[DeliveryOutcome]) -> None:
         failure = CancelledError() if delivery.cancelled() else delivery.exception()
         if failure is None:
             self._note_outcome(message, delivery.result())
         else:
             self._note_outcome(message, failure)
 
-    def _note_outcome(self, message: DueMessage, outcome: bool | BaseException) -> None:
-        """Tells the schedule how a delivery has ended. `outcome` is one of:
-
-        - True: the target has handled the message, even if the method has raised.
-        - False: the method was cancelled at a lock, and the message stays first in line.
-        - An exception: the target could not take the call."""
+    def _note_outcome(self, message: DueMessage, outcome: DeliveryOutcome | BaseException) -> None:
+        """Tells the schedule how a delivery has ended. An exception means that the target could not take the call."""
         target = target_of_message(message.key)
         if isinstance(outcome, BaseException) and not self._is_closed:
             log_error("the messages for %r wait, because it cannot take a call: %s", target, outcome)
@@ -294,10 +289,10 @@ class Dispatcher:
             now_ms = time_of_day_ms(self._store)
             if isinstance(outcome, BaseException):
                 self._schedule.note_target_failed(target, now_ms)
-            elif outcome:
-                self._schedule.note_delivered(target, now_ms)
+            elif outcome == "handled":
+                self._schedule.note_handled(target, now_ms)
             else:
-                self._schedule.note_target_busy(target, now_ms)
+                self._schedule.note_postponed(target, now_ms)
             self._ended_count += 1
             self._changed.notify_all()
 

@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.messages.delivery import deliver
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
 from raft_actors.kv.durable_actors.start.loading import StoredState
@@ -125,27 +125,26 @@ class OwnMessages:
         if self._dispatcher is not None:
             self._dispatcher.close()
 
-    def _begin_delivery(self, message: DueMessage) -> Future[bool]:
+    def _begin_delivery(self, message: DueMessage) -> Future[DeliveryOutcome]:
         if self._is_on_ray:
             return ray_process.call_own_actor(DELIVER, message)
         return submit_once(partial(self._deliver_here, message))
 
     # -- outside Ray --------------------------------------------------------------------------------------------------
 
-    def _deliver_here(self, message: DueMessage) -> bool:
-        """Blocks until the delivery has ended. Returns False if the method was cancelled at a lock, so that the message
-        has to stay first in line (delivery.py)."""
+    def _deliver_here(self, message: DueMessage) -> DeliveryOutcome:
+        """Blocks until the delivery has ended."""
         instance = self._instance()
         live = self._live()
         if instance is None or live is None:
-            return True  # the object was freed, and the message stays stored
+            return "handled"  # the object was freed, and the message stays stored
         try:
             if live.is_async:
                 return _run_on(live.scheduler.loop, partial(deliver, instance, Suspending(), message))
             return run(deliver(instance, Blocking(), message))
         except ActorReplaced:  # another object has taken over the state, and has a dispatcher of its own
             self._close()
-            return True
+            return "handled"
 
     def _is_loop_blocked(self) -> bool:
         """Returns whether deliveries have to wait for an event loop that cannot run while the calling thread waits.
@@ -166,11 +165,13 @@ def _is_sent_to(prefix: str, item: Outgoing) -> bool:
     return isinstance(item, KeyChange) and item.value is not MISSING and item.key.startswith(prefix)
 
 
-def _run_on(loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+def _run_on(
+    loop: asyncio.AbstractEventLoop | None, delivery: Callable[[], Coroutine[Any, Any, DeliveryOutcome]]
+) -> DeliveryOutcome:
     """Runs a delivery on the object's event loop, and waits for the result. If that loop is closed before the delivery
     has ended, as at the end of each `asyncio.run`, runs the delivery on a new loop."""
     if loop is not None:
-        ended: Future[asyncio.Task[bool]] = Future()  # gets the delivery's task once that task is done
+        ended: Future[asyncio.Task[DeliveryOutcome]] = Future()  # gets the delivery's task once that task is done
 
         def begin() -> None:
             loop.create_task(delivery()).add_done_callback(ended.set_result)

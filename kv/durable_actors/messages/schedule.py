@@ -37,7 +37,7 @@ import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, target_of_message
 
@@ -54,6 +54,13 @@ MESSAGE_PAUSE_MS_MAX: Final = 3_600_000
 TARGET_PAUSE_MS_MAX: Final = 30_000
 OVERDUE_MS: Final = 60_000
 """Listings and metrics count the messages that have been due for longer than this."""
+
+DeliveryOutcome: TypeAlias = Literal["handled", "postponed"]
+"""What a target answers to a delivery. A target that cannot take the call raises instead.
+
+- "handled": the target's next message may run. The method has returned or raised, or there was nothing to do.
+- "postponed": the message stays first in line, because its method was cancelled at a lock, or because the entity's host
+  no longer serves it."""
 
 
 class DueMessage(NamedTuple):
@@ -238,15 +245,15 @@ class Schedule:
         """Returns when the oldest delivery that counts towards `OPEN_MAX` stops counting. There must be one."""
         return next(iter(self._stuck_at_ms.values()))
 
-    def note_delivered(self, target: str, now_ms: int) -> None:
+    def note_handled(self, target: str, now_ms: int) -> None:
         """Notes that the target has handled the message. If the method has raised, a `put` follows with the new
         attempt. Unless a `put` or a `remove` follows within `RECHECK_MS`, the message is delivered again."""
         self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
         self._targets[target].pause_ms = 0
         self._ready.append(target)
 
-    def note_target_busy(self, target: str, now_ms: int) -> None:
-        """Notes that the message's method was cancelled because other code held an `asyncio.Lock` (lock_waits.py)."""
+    def note_postponed(self, target: str, now_ms: int) -> None:
+        """Notes that the message stays first in line, and runs again after `FIRST_PAUSE_MS`."""
         self._targets[target].pause_ms = 0
         self._keep_place(target, now_ms + FIRST_PAUSE_MS)
 

@@ -13,36 +13,18 @@ A *stream*, which is a call of a generator, can repeat these steps too.
 
 In this file, a *part* of a call means some or all of its changes, or its record. A *partial* record says that the call
 had not ended at the commit. A *run* is one attempt on one object.
-
-An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
-with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
-
-The file has four sections, in this order:
-
-- `ActorCall` and `StreamItems`: the state of one run of a call.
-- `BodyEnding` and `replay`: an ending, how it is stored in a record, and how it is read back.
-- `interrupted` to `undone`: the errors of a call that cannot be completed, and helpers for exceptions.
-- `pickled_copy`: copies an ending or the arguments of a call.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import copy
-import io
-import pickle
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from dataclasses import dataclass
-from types import FunctionType
-from typing import Any, Final
 
-from raft_actors.errors import OperationError
-from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, UNMEASURED, CallEvents
 from raft_actors.kv.durable_actors.process.advice import RESUME, log_error, warn_once
+from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted, interrupted_stream, own_copy, undone
 from raft_actors.kv.durable_actors.scheduling.call_states import (
     ENDED,
     RUNNING,
@@ -51,19 +33,10 @@ from raft_actors.kv.durable_actors.scheduling.call_states import (
     EarlierRuns,
     Sharing,
 )
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.state.changes.fingerprints import differ
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.errors import Conflict, InvalidArgument, StoreFull
-from raft_actors.kv.pickling import classes, pickles
-from raft_actors.kv.pickling.type_rules import reducers_of
-
-ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
-"""The exceptions that end a method in the regular way, so that its changes are committed. Ray raises the last three to
-cancel a call or to exit an actor. But a `SystemExit` with an error code is no regular end (`is_a_crash`)."""
+from raft_actors.kv.errors import StoreFull
 
 
 @dataclass(slots=True)
@@ -89,7 +62,7 @@ class ActorCall:
     name: str
     id: str | None = None
     """Identifies the repeats of this call. None: the call cannot be repeated, so its ending is not stored."""
-    arguments: str | None = None
+    once_fingerprint: str | None = None
     """For a `kv.once` call, a hash of its arguments, which shows if an id is reused with others. None for any other
     call."""
     method: Method | None = None
@@ -135,13 +108,13 @@ class ActorCall:
 
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
-    checkpoints: int = 0
+    checkpoint_count: int = 0
     """How many checkpoints have held a part of the call while it was open. calls/watchdog.py warns of a long call if
     this number stops growing."""
     on_progress: Callable[[ActorCall], None] | None = None
     """Called when a commit has saved a change of the call while the call is open. start/crashes.py sets this, to reset
     its count of the crashes that it blames on the call."""
-    on_check: Callable[[float], None] | None = None
+    warn_if_slow: Callable[[float], None] | None = None
     """Set if the call gives its own warning when it takes long, as the delivery of a message can. The thread of
     calls/watchdog.py then calls this regularly, with the monotonic time."""
 
@@ -164,9 +137,9 @@ class ActorCall:
         return self.commit.has_part or self.commit.is_in_doubt or self.earlier_runs.may_have_part
 
     @property
-    def is_internal(self) -> bool:
+    def is_delivery(self) -> bool:
         """Whether this call delivers a message of `kv.send`, so that no caller gets its answer."""
-        return self.method is not None and self.method.is_internal
+        return self.method is not None and self.method.is_delivery
 
     @property
     def is_resumable(self) -> bool:
@@ -217,7 +190,7 @@ class ActorCall:
         try:
             yield
         finally:
-            if not self.is_internal:
+            if not self.is_delivery:
                 self.failure = None
 
     def begin_body(self, *, has_record: bool) -> None:
@@ -245,7 +218,7 @@ class ActorCall:
     def note_partial_checkpoint(self) -> None:
         """Notes that a part of this open call is queued for a commit, and warns if a crash would then interrupt the
         call."""
-        self.checkpoints += 1
+        self.checkpoint_count += 1
         if self.lacks_resumable:
             warn_once(
                 "a commit holds half of a call of %s. After a crash now, that half would stay, no `finally` block "
@@ -257,7 +230,7 @@ class ActorCall:
         """Returns the record of the call while it is open."""
         return RecordedEnding(
             "partial",
-            arguments=self.arguments,
+            once_fingerprint=self.once_fingerprint,
             task_id=self.task_id,
             is_stream=self.items is not None,
             is_resumable=self.is_resumable,
@@ -266,7 +239,7 @@ class ActorCall:
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
         """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
         if self.items is None:
-            return ending.record(codec, self.arguments, self.task_id)
+            return ending.record(codec, self.once_fingerprint, self.task_id)
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
 
     def error(self) -> Exception:
@@ -302,224 +275,10 @@ class ActorCall:
         return ActorCall(
             self.name,
             self.id,
-            self.arguments,
+            self.once_fingerprint,
             self.method,
             self.items,
             self.measured,
             earlier_runs=earlier,
             is_duplicate=self.is_duplicate,
         )
-
-
-@dataclass(slots=True)
-class BodyEnding:
-    """The result or the exception of a method.
-
-    The exception is passed as a value, and not raised, because the call's path consists of coroutines. Python would
-    turn a `StopIteration` that leaves a coroutine into a `RuntimeError`."""
-
-    result: Any = None
-    failure: BaseException | None = None
-
-    def unwrap(self) -> Any:
-        """Returns the result, or raises the exception. An ending that has raised gives its exception up, and cannot be
-        used again: the traceback leads to the ending, and such a reference cycle would keep the actor alive."""
-        if self.failure is None:
-            return self.result
-        try:
-            raise self.failure
-        finally:
-            del self.failure
-
-    def pass_to(self, send: Callable[[Any], Any], throw: Callable[[Any], Any]) -> Any:
-        """Resumes a generator or coroutine with this value or exception. Gives the exception up, as `unwrap` does."""
-        if self.failure is None:
-            return send(self.result)
-        try:
-            return throw(self.failure)
-        finally:
-            del self.failure
-
-    def copy(self) -> BodyEnding:
-        """Returns a copy of the ending. The original may refer to the actor's state, which later calls can change
-        before the answer is sent. An ending that holds only numbers, strings and the like needs no copy."""
-        failure = self.failure
-        if failure is None:
-            if type(self.result) in SCALARS:
-                return self
-            return BodyEnding(pickled_copy(self.result))
-        contents = (*failure.args, *vars(failure).values())
-        if SCALARS.issuperset(map(type, contents)):
-            return self
-        copied = pickled_copy(failure)
-        copied.__cause__ = failure.__cause__
-        copied.__context__ = failure.__context__
-        copied.__suppress_context__ = failure.__suppress_context__
-        return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
-
-    def record(self, codec: StateCodec, arguments: str | None, task_id: str | None = None) -> RecordedEnding:
-        """Returns the ending in its stored form. `arguments` and `task_id`: as in `ActorCall`."""
-        recorded = RecordedEnding("returned" if self.failure is None else "raised")
-        recorded.arguments = arguments
-        recorded.task_id = task_id
-        if self.failure is None:
-            value = self.result
-        elif isinstance(self.failure, Exception):
-            value = self.failure
-        else:
-            return recorded  # the exception of a cancellation or an exit is not stored
-        try:
-            recorded.data = codec.encode(value, is_state=False)
-        except Unsaveable:  # the caller still gets the value, but a repeat of the call gets `Interrupted`
-            return recorded
-        return recorded
-
-
-def replay(
-    recorded: RecordedEnding, codec: StateCodec, name: str, arguments: str | None, *, is_stream: bool = False
-) -> BodyEnding:
-    """Returns the ending for a repeated call that has a record. `arguments`: the repeat's `ActorCall.arguments`."""
-    if is_stream:  # even if the stream has ended: its last items may have been lost with the process
-        return BodyEnding(failure=interrupted_stream(name))
-    if differ(recorded.arguments, arguments):
-        return BodyEnding(
-            failure=InvalidArgument(
-                f"{name} was already called with this id and other arguments, so this call has not run: give each "
-                "distinct call its own id"
-            )
-        )
-    if recorded.kind == "partial":
-        return BodyEnding(failure=interrupted(name, advises=True))
-    cause = None
-    if recorded.data is not None:
-        try:
-            value = codec.decode(recorded.data)
-            return BodyEnding(value) if recorded.kind == "returned" else BodyEnding(failure=value)
-        except Exception as failure:  # a pickle runs its writer's code, which may raise anything
-            cause = failure
-    forgotten = Interrupted(
-        f"an earlier run of this call of {name} has taken effect, but its result is not stored, and it was not run "
-        "again. Ray repeats a call after a crash, and for the reconstruction of a large result that was lost with its "
-        "node: read the actor's state instead. To store more results, raise keep_bytes in kv.durable; keep_calls and "
-        "keep_after_start_s limit their age"
-    )
-    forgotten.__cause__ = cause
-    return BodyEnding(failure=forgotten)
-
-
-def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> Interrupted:
-    """Returns the error of a call of which only a part is committed. `advises`: whether to recommend `kv.resumable`."""
-    reason = f" ({cause})" if cause else ""
-    advice = f". To prevent this error, {RESUME}" if advises else ""
-    return Interrupted(
-        f"{name} was interrupted after a part of its changes had been committed{reason}, and "
-        f"was not run again: read the actor's state before you call again{advice}"
-    )
-
-
-def is_a_crash(failure: BaseException) -> bool:
-    """Whether this exception has stopped the method at an arbitrary point, so that its changes must not be committed.
-
-    At a SIGTERM, Ray raises `SystemExit(1)` wherever the method is. `ray.actor.exit_actor` raises a `SystemExit` with
-    code 0, which is a regular end."""
-    if isinstance(failure, SystemExit):
-        return bool(failure.code)
-    return not isinstance(failure, ENDINGS)
-
-
-def interrupted_stream(name: str, cause: Exception | None = None) -> Interrupted:
-    """Returns the error of a stream whose caller may have received only some of the items."""
-    if isinstance(cause, StoreFull):
-        return Interrupted(
-            f"the stream of {name} was interrupted by a full store, after a part of its changes had been committed "
-            f"({cause}). Once the store has space, read the actor's state before you call again"
-        )
-    reason = cause or "as by a crash of the actor, or the loss of a large item with its node"
-    return Interrupted(
-        f"the stream of {name} was interrupted ({reason}), so its items may be incomplete, and it was not run again: "
-        "read the actor's state, and call again. If the generator changes nothing, and a second run yields the same "
-        "items, mark it with @kv.resumable, so that its stream continues after a crash"
-    )
-
-
-def own_copy(failure: Exception) -> Exception:
-    """Returns a copy of an error, so that several calls that fail with the same error do not share one traceback. Only
-    this library's `OperationError`s without a cause are copied. Any other error is returned as it is."""
-    if isinstance(failure, OperationError) and not failure.__cause__:
-        return copy.copy(failure)
-    return failure
-
-
-def undone(*, is_in_doubt: bool) -> Conflict:
-    """Returns the error of a call or block that was undone, or may have been, through no fault of its own.
-
-    `is_in_doubt`: whether the store may hold changes of the call or block nevertheless."""
-    if is_in_doubt:
-        return Conflict(
-            "the actor's state was restored, deleted or taken over during this commit, which may have been applied "
-            "before: read the state before you try again",
-            outcome="unknown",
-        )
-    return Conflict(
-        "the durable actor's state that this call or block has seen was not committed, or is no longer current, "
-        "and nothing was done: try again"
-    )
-
-
-# -- copies -----------------------------------------------------------------------------------------------------------
-
-_SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable copy")
-"""During a `pickled_copy`: the objects that the copy shares with the original, and the classes whose objects were found
-to need no sharing."""
-
-
-def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
-    """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
-    as it is: Ray may have a serializer for it.
-
-    `new_file`: the class of the buffer, which may limit the pickle's size (arguments.py)."""
-    for reducer in (_reduce_shared, _reduce_without_rules):
-        token = _SHARED.set(([], set()))
-        try:
-            with new_file() as file:
-                pickles.pickler(file, reducer).dump(value)
-                return pickles.loads(file.getvalue())
-        except Exception:  # the value's own methods may raise anything
-            continue
-        finally:
-            _SHARED.reset(token)
-    return value
-
-
-def _reduce_without_rules(obj: Any) -> Any:
-    """The reducer for the second try: like `_reduce_shared`, but bypasses the rules of kv/pickling/type_rules.py.
-
-    Those rules reject some objects that could not be saved whole. Ray can still send such an object as a result, so it
-    needs a copy too."""
-    reduction = _reduce_shared(obj)
-    if reduction is NotImplemented and reducers_of(type(obj)):
-        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-    return reduction
-
-
-def _reduce_shared(obj: Any) -> Any:
-    """Pickles an object that must not be copied, such as an `ObjectRef` or a local class, as its position in `_SHARED`.
-    Unpickling then returns the very same object. Returns `NotImplemented` for any other object."""
-    shared, copied_classes = _SHARED.get()
-    cls = type(obj)
-    if cls in copied_classes or obj is _shared:  # the pickle names the function `_shared` itself
-        return NotImplemented
-    is_definition = cls is FunctionType or issubclass(cls, type)
-    if is_definition and classes.is_importable(obj):
-        return NotImplemented
-    if is_definition or has_finalizer(cls) or kind_of(obj) in (TypeKind.REFERENCE, TypeKind.HANDLE):
-        shared.append(obj)
-        return _shared, (len(shared) - 1,)
-    copied_classes.add(cls)
-    return NotImplemented
-
-
-def _shared(position: int) -> Any:
-    """Unpickles an object that `_reduce_shared` has replaced by its position."""
-    shared, _ = _SHARED.get()
-    return shared[position]

@@ -15,7 +15,7 @@ import uuid
 from numbers import Integral
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
+from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import DIGITS, fingerprint
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, is_constant, is_read_only

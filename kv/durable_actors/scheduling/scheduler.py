@@ -134,7 +134,7 @@ class Scheduler:
             return self.scope.hold is self._hold
         return self._thread_id == threading.get_ident()
 
-    def is_alone(self) -> bool:
+    def is_in_hold(self) -> bool:
         """Whether the running code is part of the hold that has the mutex now, so that no other call can run."""
         return self._hold is not None and self.scope.hold is self._hold
 
@@ -202,7 +202,7 @@ class Scheduler:
 
     # -- steps and holds ----------------------------------------------------------------------------------------------
 
-    async def enter(self, waiter: CallWaiter, name: str) -> None:
+    async def acquire_for_step(self, waiter: CallWaiter, name: str) -> None:
         """Acquires the mutex, and begins a step of the running code. `name`: what the log calls that code."""
         await self.mutex.acquire(waiter, name)
         self.begin_step()
@@ -222,7 +222,7 @@ class Scheduler:
         finally:
             self._thread_id = None
 
-    def leave(self) -> None:
+    def end_step(self) -> None:
         """Ends the step and releases the mutex, unless a hold keeps it."""
         if self._hold is None and self._thread_id == threading.get_ident():
             self._thread_id = None
@@ -243,7 +243,7 @@ class Scheduler:
         (calls/progress.py). Returns the hold's token for `resume`, or None if there is no hold."""
         hold = self._hold
         self._hold = None
-        self.leave()
+        self.end_step()
         return hold
 
     async def resume(self, waiter: CallWaiter, hold: object | None) -> None:
@@ -287,14 +287,14 @@ class Scheduler:
         """Runs a coroutine that does not have the mutex yet, such as that of a new task, step by step."""
         name = getattr(coroutine, "__qualname__", "a task")
         # With asyncio's eager task factory, a task begins inside its parent's step. Let that step end first.
-        if self.holds_mutex() and not self.is_alone():
+        if self.holds_mutex() and not self.is_in_hold():
             await asyncio.sleep(0)
         if self._needs_mutex(is_foreign):
-            await self.enter(Suspending(), name)
+            await self.acquire_for_step(Suspending(), name)
         try:
             return await self._steps(coroutine, name, is_foreign=is_foreign)
         finally:
-            self.leave()
+            self.end_step()
 
     @types.coroutine
     def _steps(
@@ -313,7 +313,7 @@ class Scheduler:
                 raise
 
             # Without the mutex, let the asyncio task wait for what the coroutine awaits.
-            self.leave()
+            self.end_step()
             try:
                 thrown = yield awaited
             except GeneratorExit:
@@ -325,7 +325,7 @@ class Scheduler:
             # Get the mutex back for the next step.
             while self._needs_mutex(is_foreign):
                 try:
-                    yield from self.enter(Suspending(), name).__await__()
+                    yield from self.acquire_for_step(Suspending(), name).__await__()
                 except asyncio.CancelledError as cancelled:  # throw it in later: `finally` blocks need the mutex too
                     thrown = cancelled
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, warn_once
-from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
+from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, set_attributes

@@ -157,7 +157,7 @@ class ObjectBuilder:
             )
             live.has_neighbours = self._process.has_neighbours
             with live.scheduler.scoped(Scope(live.constructor)):
-                await live.scheduler.enter(waiter, live.constructor.name)
+                await live.scheduler.acquire_for_step(waiter, live.constructor.name)
                 try:
                     await self._give_state(waiter, live, partial(on_close, live), waits=waits)
                     return live
@@ -167,7 +167,7 @@ class ObjectBuilder:
                     if not isinstance(failure, HeadChanged):
                         raise
                 finally:
-                    live.scheduler.leave()
+                    live.scheduler.end_step()
 
     async def _give_state(
         self, waiter: CallWaiter, live: LiveObject, on_close: Callable[[], None], *, waits: bool

@@ -43,7 +43,7 @@ from raft_actors.kv.durable_actors.calls import methods
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
 from raft_actors.kv.durable_actors.messages import delivery
 from raft_actors.kv.durable_actors.messages.own_messages import DELIVER
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.process.ray_process import HANDLE_ATTRIBUTES
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
@@ -209,8 +209,8 @@ async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> 
     return await confirmation.confirm(INSTANCES.get(id(facade)), waiter, object_id)
 
 
-async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> bool:
-    """Serves `__kv_deliver__`. Returns False if the message has to stay first in line (messages/delivery.py)."""
+async def deliver(facade: object, waiter: CallWaiter, message: DueMessage) -> DeliveryOutcome:
+    """Serves `__kv_deliver__` (messages/delivery.py)."""
     return await delivery.deliver(INSTANCES[id(facade)], waiter, message)
 
 

@@ -89,7 +89,7 @@ class WriteBehindInstance(DurableInstance):
         The error is raised only once, so a user's call has to get it. It is therefore not raised in the calls that
         raft-actors makes itself, such as a message's delivery, or the commit after `__ray_call__`, whose method has no
         name."""
-        if self._crashes.loss is not None and method.name and not method.is_internal:
+        if self._crashes.loss is not None and method.name and not method.is_delivery:
             self._raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
 
     def _raise_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:

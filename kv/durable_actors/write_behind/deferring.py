@@ -44,8 +44,9 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
@@ -149,7 +150,7 @@ class WriteBehindObject(LiveObject):
         known = self._method_needs_commit.get(method.name)
         if known is None:
             uses = partial(cpython.uses_name, method.function)
-            guess = method.is_internal or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
+            guess = method.is_delivery or method.once_by is not None or uses("enqueue") or (uses("kv") and uses("send"))
             known = self._method_needs_commit.setdefault(method.name, guess)
         return known
 
@@ -174,21 +175,23 @@ class WriteBehindObject(LiveObject):
 
     # -- after a call's method has run ---------------------------------------------------------------------------------
 
-    def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
+    def end_call(
+        self, call: ActorCall, ending: BodyEnding, *, must_record: bool, skips_owner_check: bool
+    ) -> StateCheckpoint:
         """Takes one of the three paths at the top of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
         the call has to wait.
 
-        `is_recorded`: whether the call needs a record even without a change. `is_stale`: whether the call may skip the
-        comparison of the head key, as with `kv.stale`."""
+        `must_record`: whether the call needs a record even without a change. `skips_owner_check`: whether the call may
+        skip the comparison of the head key, as with `kv.stale`."""
         method = call.method
         assert method is not None
         call.close()
         # A call that has shared a dirty check needs a record even if the bytes stay the same. Suppose that A adds an
         # item, and B removes it. The check finds no change, but a retry of either call must not run again.
         if call.sharing.has_happened:
-            is_recorded = True
+            must_record = True
 
-        checks_owner = not is_stale and self.must_check_owner()
+        checks_owner = not skips_owner_check and self.must_check_owner()
         has_own_dirty_check = False
         if checks_owner:
             has_own_dirty_check = True
@@ -210,9 +213,9 @@ class WriteBehindObject(LiveObject):
         if must_commit or must_compare or not self._admit_answer():
             if not has_own_dirty_check:
                 self.find_changes(call)
-            return self._queue_ending(call, ending, is_recorded=is_recorded, is_stale=is_stale)
+            return self._queue_ending(call, ending, must_record=must_record, skips_owner_check=skips_owner_check)
 
-        needs_record = is_recorded or call.has_changed
+        needs_record = must_record or call.has_changed
         if not has_own_dirty_check:
             # The first path: the call gets a record in any case, which the owed dirty check drops again if the call
             # proves to be the only one since the last check, and has changed nothing.
@@ -237,11 +240,11 @@ class WriteBehindObject(LiveObject):
         if may_be_large and ending.failure is None:
             self._methods_with_large_results.add(method.name)
 
-    def may_send_uncommitted(self, stream: ActorCall, *, is_stale: bool) -> bool:
+    def may_send_uncommitted(self, stream: ActorCall, *, skips_owner_check: bool) -> bool:
         """Whether a generator's next item may go to the caller without waiting for a commit."""
         if stream.has_changed or stream.needs_commit:
             return False
-        if not is_stale and self.must_check_owner():
+        if not skips_owner_check and self.must_check_owner():
             return False
         return self._admit_answer()
 
@@ -279,7 +282,7 @@ class WriteBehindObject(LiveObject):
         self._possible_read = None
         return has_changes
 
-    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+    def checkpoint(self, waiting: ActorCall, *, skips_owner_check: bool = False) -> StateCheckpoint:
         if self._owes_dirty_check:
             # A call whose method has run always has a dirty check before its checkpoint. So if `_author` is still set
             # here, that call is a retry that was answered from its record. It has changed nothing, and must not count
@@ -287,7 +290,7 @@ class WriteBehindObject(LiveObject):
             self._author = None
             self.find_changes(waiting)
         self._result_bytes = 0
-        return super().checkpoint(waiting, is_stale=is_stale)
+        return super().checkpoint(waiting, skips_owner_check=skips_owner_check)
 
     def queue_deferred(self) -> None:
         """Queues a checkpoint for the answered calls, if there are any, and starts its commit."""

@@ -26,8 +26,8 @@ from raft_actors.kv.durable_actors.entities.host.host import Host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
-from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.stand_ins import StandIn, StoreScope
 
 END_S: Final = 5.0

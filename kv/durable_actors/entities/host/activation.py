@@ -33,9 +33,9 @@ from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySucce
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.messages.delivery import deliver
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
@@ -184,9 +184,8 @@ class Activation:
         args, kwargs = arguments
         return self._instance.stream(waiter, method, args, kwargs, self._hooks_for(call))
 
-    async def deliver(self, call: EntityCall, message: DueMessage) -> bool:
-        """Applies a message. Returns False if it has to run again (messages/delivery.py). Raises `Deactivated` and
-        `DeletionPending`."""
+    async def deliver(self, call: EntityCall, message: DueMessage) -> DeliveryOutcome:
+        """Applies a message (messages/delivery.py). Raises `Deactivated` and `DeletionPending`."""
         hooks = self._hooks_for(call)
         if self._instance.is_async:
             return await deliver(self._instance, Suspending(), message, hooks=hooks)

@@ -43,11 +43,11 @@ from raft_actors.kv.durable_actors.entities.host.suspects import EntitySuspects
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.process.advice import warn_of_event
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
+from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.starting import Construction
@@ -197,9 +197,8 @@ class Activations:
                 raise
             raise interrupted_stream(f"{self._cls.__name__}.{method.name}", _LEFT_ITS_HOST) from None
 
-    async def deliver(self, entity_id: str, message: DueMessage, on_active: Callable[[], object]) -> bool:
-        """Applies a message. Returns False if it has to run again before the entity's later messages
-        (messages/delivery.py). `on_active`: called, in any thread, just before the message's method."""
+    async def deliver(self, entity_id: str, message: DueMessage, on_active: Callable[[], object]) -> DeliveryOutcome:
+        """Applies a message. `on_active`: called, in any thread, just before the message's method."""
         call = EntityCall(message.method, message=message, on_active=on_active)
         async with self._using(entity_id, call) as activation:
             return await activation.deliver(call, message)

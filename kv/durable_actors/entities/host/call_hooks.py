@@ -34,7 +34,8 @@ from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySucce
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, park
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -78,7 +79,7 @@ class EntityCallHooks(CallHooks):
             live.raise_if_deletion_is_pending()
         # A `kv.once` call is recorded under the user's id. Its record gets Ray's task id too, because a deletion of the
         # entity keeps the recorded task ids, to reject Ray's retries.
-        is_once_call = call.arguments is not None  # a fingerprint of the arguments, which only such a call has
+        is_once_call = call.once_fingerprint is not None
         if is_once_call:
             call.task_id = self.entity_call.id
 

@@ -144,12 +144,12 @@ class EntityObject(LiveObject):
             self.checkpoint(deletion)
         super().before_step(call)
 
-    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+    def checkpoint(self, waiting: ActorCall, *, skips_owner_check: bool = False) -> StateCheckpoint:
         """Queues the next checkpoint, which deletes the state if a deleter has ended or is background work."""
         for deleter in self._deleters:
             if deleter.is_background or not deleter.is_open:
                 return self._queue_deletion(waiting)
-        return super().checkpoint(waiting, is_stale=is_stale)
+        return super().checkpoint(waiting, skips_owner_check=skips_owner_check)
 
     def _queue_deletion(self, waiting: ActorCall) -> StateCheckpoint:
         self._deleters.clear()

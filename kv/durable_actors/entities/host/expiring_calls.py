@@ -64,7 +64,7 @@ def result_stem(task_id: str) -> str:
 
 def _is_once_call(ending: RecordedEnding) -> bool:
     """Only the ending of a `kv.once` call has a fingerprint of its arguments."""
-    return ending.arguments is not None
+    return ending.once_fingerprint is not None
 
 
 def _with_short_ids(endings: Mapping[str, RecordedEnding]) -> dict[str, RecordedEnding]:

@@ -58,7 +58,7 @@ from raft_actors.kv.durable_actors.entities.rows import RowOutcome
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.messages.stored import target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
@@ -428,9 +428,8 @@ class Host(ABC):
             await asyncio.gather(references.completed(), return_exceptions=True)
             raise
 
-    async def _deliver(self, message: DueMessage) -> bool:
-        """Applies a due message for the dispatcher. Returns False if the message has to be tried again before the
-        entity's later messages, as when this host has been replaced."""
+    async def _deliver(self, message: DueMessage) -> DeliveryOutcome:
+        """Applies a due message for the dispatcher. If this host has been replaced, the message is postponed."""
         entity_id = target_of_message(message.key).removeprefix(state_prefix(self.name))
         with self._counting():
             while self._plans.is_named and not self._activations.is_closed:
@@ -440,7 +439,7 @@ class Host(ABC):
                             await self._take_slot(slot)
                             # A message that is gone must not activate its entity, or force a move.
                             if not await self._is_still_stored(message):
-                                return True
+                                return "handled"
                         if await self._destination(ReleaseRequest(entity_id)) is None:
                             on_active = partial(self._loop.call_soon_threadsafe, slot.close)
                             return await self._activations.deliver(entity_id, message, on_active)
@@ -448,7 +447,7 @@ class Host(ABC):
                     await self._check_for_successor(ended.cause, ended.rejection)
                 except DeletionPending as pending:
                     await self._suspend_delivery(message, until=pending.discarded)
-        return False
+        return "postponed"
 
     async def _is_still_stored(self, message: DueMessage) -> bool:
         shared = self._activations.shared
@@ -556,7 +555,7 @@ class Host(ABC):
         prefix = state_prefix(self.name)
         can_load = self._activations.class_mismatch is None  # otherwise the messages wait for the next deployment
 
-        def begin_delivery(message: DueMessage) -> Future[bool]:
+        def begin_delivery(message: DueMessage) -> Future[DeliveryOutcome]:
             return asyncio.run_coroutine_threadsafe(self._deliver(message), self._loop)
 
         def is_for_this_host(target_key: str) -> bool:

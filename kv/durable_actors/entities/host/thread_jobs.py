@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
-from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking
 

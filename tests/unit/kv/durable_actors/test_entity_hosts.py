@@ -630,7 +630,8 @@ async def test_an_error_before_the_head_key_is_taken_has_an_unknown_outcome(
 async def test_a_delivery_that_finds_no_message_takes_nothing(world: World, rig: DurableRig) -> None:
     await world.call(world.host(), "a", "add")
     rig.sent.clear()
-    assert await world.host().deliver("ann", DueMessage(timer_key(".entities/c/ann", "gone"), 1, "add"), bool)
+    gone = DueMessage(timer_key(".entities/c/ann", "gone"), 1, "add")
+    assert await world.host().deliver("ann", gone, bool) == "handled"
     assert rig.write_count == 0
 
 

@@ -31,7 +31,7 @@ from raft_actors.kv.durable_actors.messages import delivery, lock_waits, schedul
 from raft_actors.kv.durable_actors.messages.addresses import Addressed
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
-from raft_actors.kv.durable_actors.messages.schedule import DueMessage, Schedule
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, Schedule
 from raft_actors.kv.durable_actors.messages.stored import (
     StoredMessage,
     new_message_key,
@@ -142,7 +142,7 @@ def notes(store: kv.Client, key: str = "it") -> list[Any]:
     return list(kv.read_durable(store, key)["notes"])
 
 
-def deliver(actor: object, message: DueMessage) -> bool:
+def deliver(actor: object, message: DueMessage) -> DeliveryOutcome:
     instance = instance_of(actor)
     assert instance is not None
     return run(delivery.deliver(instance, Blocking(), message))
@@ -1474,9 +1474,14 @@ class PagedRead:
         self.dispatcher = Dispatcher(self._store, MESSAGES, Diary, self._deliver)
         self._rig.clock.advance(0)
 
-    def _deliver(self, message: DueMessage) -> Future[bool]:
+    def _deliver(self, message: DueMessage) -> Future[DeliveryOutcome]:
         self.delivered.append(timer_of_message(message.key))
-        return submit_once(lambda: self._store.commit(then={message.key: kv.MISSING}).held)
+
+        def remove() -> DeliveryOutcome:
+            self._store.commit(then={message.key: kv.MISSING})
+            return "handled"
+
+        return submit_once(remove)
 
 
 @pytest.fixture
@@ -1559,7 +1564,7 @@ class Address(Addressed):
 
 
 def test_a_target_that_cannot_take_a_call_keeps_its_order_and_stops_no_other(rig: DurableRig, store: kv.Client) -> None:
-    def start(message: DueMessage) -> Future[bool]:
+    def start(message: DueMessage) -> Future[DeliveryOutcome]:
         target = actors[target_of_message(message.key)]  # raises while the target is missing
         return submit_once(lambda: deliver(target, message))
 
@@ -1580,7 +1585,7 @@ def test_stuck_targets_hold_the_others_back_only_for_a_while(monkeypatch: pytest
         messages.put(new_message_key(target, is_own=False), version, StoredMessage(0, "note", b"", "ann"), 0)
     begun = [messages.begin_next(now_ms) for now_ms in (0, 0, 0, 9_999, 10_000, 10_000)]
     assert [each and each.version for each in begun] == [0, 2, None, None, 3, None]
-    messages.note_delivered("b", 10_000)  # and its removal is never reported
+    messages.note_handled("b", 10_000)  # and its removal is never reported
     assert [messages.begin_next(14_999), messages.begin_next(15_000)] == [None, begun[1]]
 
 

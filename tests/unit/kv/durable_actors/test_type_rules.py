@@ -27,7 +27,7 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.scheduling import actor_call
+from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
 from tests.support.kv.boxes import Sketch, box
@@ -390,7 +390,7 @@ def test_a_result_that_a_rule_cannot_pickle_is_still_copied() -> None:
     counts: Any = Counter("a")
     counts.lock = threading.Lock()
     jobs = [1]
-    copy = actor_call.pickled_copy((jobs, counts))
+    copy = pickled_copy((jobs, counts))
     jobs.append(2)
     assert copy == ([1], counts)
 
