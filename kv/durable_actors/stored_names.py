@@ -143,8 +143,8 @@ def load_group(position: int, group_id: str) -> object:
     fewer groups, or a reader outside the actor loads the state, the result is the saved group."""
     context = LOAD_CONTEXT.get(None)
     is_in_actor = context is not None and context.actor is not None
-    if is_in_actor and position < len(placement_groups.MADE):
-        group_id = placement_groups.MADE[position]
+    if is_in_actor and position < len(placement_groups.INIT_GROUP_IDS):
+        group_id = placement_groups.INIT_GROUP_IDS[position]
     return ray_internals.placement_group_with(group_id)
 
 

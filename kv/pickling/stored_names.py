@@ -70,7 +70,7 @@ def fill_container(container: Any, saved: tuple[Any, list[Any], Any]) -> None:
         getattr(type(container), "__setstate__", set_attributes)(container, state)
 
 
-# -- NumPy, buffers and pandas (durable_actors/state/objects/views.py and frames.py) -----------------------------------
+# -- NumPy, buffers and pandas (durable_actors/state/objects/views.py and pandas_blocks.py) ----------------------------
 
 
 def fill_array(array: Any, saved: tuple[Any, bool]) -> None:

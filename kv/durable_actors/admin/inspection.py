@@ -19,8 +19,8 @@ from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_gene
 from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.missing_classes import readable_attributes
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
 from raft_actors.kv.durable_actors.store import allows_pickle
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import InvalidArgument

@@ -48,7 +48,7 @@ from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers,
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, saved_attributes
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
-from raft_actors.kv.durable_actors.state.objects import resources
+from raft_actors.kv.durable_actors.state.objects import discarding, resources
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
@@ -235,7 +235,7 @@ class LiveObject:
             return True
         saved = all_attributes(self.actor)
         unsaved = [saved.pop(name, None) for name in self._settings.transient]
-        return resources.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.kept_alive])
+        return discarding.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.kept_alive])
 
     def has_threads(self) -> bool:
         """Whether a thread uses the object now, or has ever entered a `kv.atomic` block on it."""
@@ -353,7 +353,7 @@ class LiveObject:
         authors."""
         began_s = time.perf_counter()
         attributes = self.attributes()
-        changes = tracker.take(self.made_again.tasks.with_cancellations(attributes), authors)
+        changes = tracker.dirty_check(self.made_again.tasks.with_cancellations(attributes), authors)
         if changes:
             self._id_keys.note_change(self.actor, attributes)
         self.unsent.growth_bytes += tracker.growth_bytes

@@ -37,7 +37,7 @@ class NotesWriter:
         """Writes the notes if they have changed, and returns whether they had. Raises the store's errors, and the next
         call tries again."""
         unsaved = self._unsaved(live)
-        logged = advice.LOGGED.copy()
+        logged = advice.FOR_DOCTOR.copy()
         # A rebuilt object (another `live`) counts as a change. The object may have been rebuilt because the state was
         # deleted or restored, and the stored notes are then gone or out of date.
         present = weakref.ref(live), unsaved, logged
@@ -69,7 +69,7 @@ class NotesWriter:
 def latest_warnings() -> dict[str, LoggedWarning]:
     """Returns this process's last `WARNINGS_KEPT` warnings, in the form in which they are stored."""
     warnings = {}
-    for name, (time_s, text, is_event) in advice.LOGGED.copy().items():
+    for name, (time_s, text, is_event) in advice.FOR_DOCTOR.copy().items():
         warnings[name] = LoggedWarning(time_s, _storable(text), is_event)
     return _latest(warnings)
 

@@ -2,7 +2,7 @@
 
 For example, a method keeps all other calls waiting for 10 s. `warn_once` logs what to change in the class, once per
 process however often the method runs. `log_error` and `warn_of_event` log something that has happened, such as lost
-work, each time. All three add the text to `LOGGED`, which a thread writes to the store (monitoring/notes.py).
+work, each time. All three add the text to `FOR_DOCTOR`, which a thread writes to the store (monitoring/notes.py).
 
 A problem that `raft-kv doctor` can detect by itself, such as an outage, does not go through this file.
 """
@@ -41,25 +41,27 @@ RESUME_A_LOOP: Final = (
 )
 
 
-GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
-"""The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
-LOGGED: Final[dict[str, LoggedWarning]] = {}
-"""This process's warnings, and its latest event of each kind, by a hash of the kind. An event's kind is its message
-before formatting. A warning's kind also includes its subject."""
+WARNED: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
+"""Keeps `warn_once` from repeating itself: the arguments of each warning that it has logged, by message and subject."""
+FOR_DOCTOR: Final[dict[str, LoggedWarning]] = {}
+"""The texts that `raft-kv doctor` repeats: the latest text of each *kind*, by a hash of that kind.
+
+An event's kind is its message before formatting, so "lost 5 calls" would replace "lost 3 calls". A warning's kind also
+includes its subject, so the same warning for "Trainer.run" and for "Trainer.step" has two texts."""
 HAS_NEWS: Final = threading.Event()
-"""Wakes the thread that stores `LOGGED`."""
+"""Wakes the thread that stores `FOR_DOCTOR`."""
 
 
 def warn_once(message: str, subject: str, *details: object) -> bool:
     """Logs `message % (subject, *details)`, unless this process has logged that message for that subject. Thread-safe.
 
     `subject`: a class, method or attribute, such as "Trainer.run". `details`: only strings and numbers, because
-    `GIVEN` keeps them alive. Returns whether it has logged."""
-    if len(GIVEN) >= WARNINGS_MAX:
+    `WARNED` keeps them alive. Returns whether it has logged."""
+    if len(WARNED) >= WARNINGS_MAX:
         return False
     arguments = (subject, *details)
     # `setdefault` is atomic, so of several threads only one gets its own tuple back, and logs.
-    if GIVEN.setdefault((message, subject), arguments) is not arguments:
+    if WARNED.setdefault((message, subject), arguments) is not arguments:
         return False
     LOG.warning(message, *arguments)
     _keep(message + subject, message % arguments, is_event=False)
@@ -69,7 +71,7 @@ def warn_once(message: str, subject: str, *details: object) -> bool:
 def log_error(message: str, *details: object, exc_info: BaseException | None = None) -> None:
     """Logs `message % details` as an error, with the traceback of `exc_info`. Thread-safe.
 
-    `message` must be a constant, because it is the event's kind, and `LOGGED` has one entry for each kind."""
+    `message` must be a constant, because it is the event's kind, and `FOR_DOCTOR` has one entry for each kind."""
     LOG.error(message, *details, exc_info=exc_info)
     renew_event(message, *details)
 
@@ -81,7 +83,7 @@ def warn_of_event(message: str, *details: object) -> None:
 
 
 def renew_event(message: str, *details: object) -> None:
-    """Updates the event's time and text in `LOGGED`, without logging. For a problem that was logged and still lasts."""
+    """Updates the event's time and text in `FOR_DOCTOR`, without logging. For a logged problem that still lasts."""
     kept = tuple(without_secrets(detail) if isinstance(detail, BaseException) else detail for detail in details)
     _keep(message, message % kept, is_event=True)
 
@@ -94,5 +96,5 @@ def without_secrets(failure: BaseException) -> str:
 
 def _keep(kind: str, text: str, *, is_event: bool) -> None:
     kind_hash = zlib.crc32(kind.encode(errors="replace"))
-    LOGGED[f"{kind_hash:08x}"] = LoggedWarning(time.time(), text, is_event)
+    FOR_DOCTOR[f"{kind_hash:08x}"] = LoggedWarning(time.time(), text, is_event)
     HAS_NEWS.set()

@@ -23,7 +23,7 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 
-MADE: Final[list[str]] = []
+INIT_GROUP_IDS: Final[list[str]] = []
 """The ids of the groups that the latest `__init__` of this process's actor has made, oldest first."""
 
 
@@ -49,7 +49,7 @@ class InitGroups:
         self._save = save
         self._is_actor = process.has_own_process
         if self._is_actor:
-            MADE[:] = earlier
+            INIT_GROUP_IDS[:] = earlier
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
@@ -58,12 +58,12 @@ class InitGroups:
         if not self._is_actor:
             yield
             return
-        while MADE:
-            _remove(MADE[-1])
-            MADE.pop()  # only now, so that a failed removal is tried again
+        while INIT_GROUP_IDS:
+            _remove(INIT_GROUP_IDS[-1])
+            INIT_GROUP_IDS.pop()  # only now, so that a failed removal is tried again
         with ray_internals.watching_placement_groups(self._note):
             yield
 
     def _note(self, group_id: str) -> None:
-        MADE.append(group_id)
-        self._save(MADE)
+        INIT_GROUP_IDS.append(group_id)
+        self._save(INIT_GROUP_IDS)

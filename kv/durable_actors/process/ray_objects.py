@@ -4,7 +4,7 @@ For example, after `self.total = add.remote(1, 2)`, the reference would die with
 fetches the task's value or error for the saved state, and after a restart `reference_to` puts that outcome into a new
 `ObjectRef`. For a handle, `identify` asks Ray's head for the actor's name and whether this actor owns it, and
 `decode_handle` rebuilds the handle. If Ray cannot, a `DeadHandle` takes its place. state/objects/references.py and
-state/objects/resources.py decide what is saved.
+state/objects/ray_handles.py decide what is saved.
 """
 
 from __future__ import annotations

@@ -29,10 +29,12 @@ from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_rep
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, set_attributes
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.discarding import releases_something
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_among
-from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes, releases_something, revive
+from raft_actors.kv.durable_actors.state.objects.ray_handles import replace_dead
+from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
 from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
@@ -59,7 +61,7 @@ class StateInstaller:
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
         trial = ChangeTracker(self._class_name, live.codec, {})
-        trial.take(live.attributes(), is_trial=True)
+        trial.dirty_check(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places, live.codec.own_store)
         self._holders = HolderSearch(live, threads, arguments)
         if live.has_neighbours:
@@ -146,7 +148,7 @@ class StateInstaller:
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
         shared += [original for original in self.in_place.originals.values() if not _has_mutable_items(original)]
         with codec.sharing(shared):
-            stored = ChangeTracker(self._class_name, codec, {}).take(attributes, is_trial=True)
+            stored = ChangeTracker(self._class_name, codec, {}).dirty_check(attributes, is_trial=True)
             tracker = ChangeTracker(self._class_name, codec, stored)
             tracker.load(copies, in_place=self.in_place)
             for entries in tracker.tables():
@@ -160,7 +162,7 @@ class StateInstaller:
         start calls this before it takes the state from another actor or class version."""
         if not self._has_setstate:
             attributes = self._with_originals(attributes, tracker)
-            tracker.take(attributes)
+            tracker.dirty_check(attributes)
             kept = self._not_replaced(attributes)
             self._require_released(_without(self.created.attributes, kept), _without(attributes, kept), is_restart=True)
 
@@ -170,7 +172,7 @@ class StateInstaller:
 
         Only a new actor's first load calls this. At a restart, `__init__` gets its old arguments again. If a method has
         since stored the handle of another actor, taking the handle of `__init__` would undo that change."""
-        return {name: revive(value, self.created.attributes.get(name)) for name, value in attributes.items()}
+        return {name: replace_dead(value, self.created.attributes.get(name)) for name, value in attributes.items()}
 
     def install_saved(self, attributes: dict[str, Any], tracker: ChangeTracker) -> None:
         """Gives the object the saved attributes, which `tracker` has loaded. Raises `DurableActorError`, and whatever

@@ -49,9 +49,9 @@ from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.missing_classes import readable_attributes
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
-from raft_actors.kv.durable_actors.state.objects.unpickling import readable_attributes
 from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s, value_bytes_max
 from raft_actors.kv.errors import StoreFull, TypeMismatch
 from raft_actors.kv.pickling.type_rules import register_types

@@ -29,7 +29,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.process import advice, ray_objects
-from raft_actors.kv.durable_actors.state.objects import resources
+from raft_actors.kv.durable_actors.state.objects import ray_handles
 from raft_actors.kv.durable_actors.stored_names import load_handle
 from raft_actors.network import ray_internals
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
@@ -60,7 +60,7 @@ def crash(actor: Any) -> None:
 
 
 def warnings_of(actor: Any) -> str:
-    return str(do(actor, lambda _: [message % arguments for (message, _), arguments in advice.GIVEN.items()]))
+    return str(do(actor, lambda _: [message % arguments for (message, _), arguments in advice.WARNED.items()]))
 
 
 def local_classes() -> Any:
@@ -312,7 +312,7 @@ def test_a_dead_actors_saved_handle_can_be_killed_and_equals_its_other_handles(
     dead, other = create("dead"), create("other")
     with monkeypatch.context() as patch:
         if saved_as == "name alone":  # as by release 2.0.0
-            patch.setattr(resources, "reduce_handle", lambda x, **_: (load_handle, ray_objects.identify(x).name))
+            patch.setattr(ray_handles, "reduce_handle", lambda x, **_: (load_handle, ray_objects.identify(x).name))
         local().do(lambda self: vars(self).update(workers=[other, dead], jobs={dead: 1}, table=kv.Table({"a": dead})))
     ray.kill(dead), ray.kill(other)
     eventually(lambda: {ray_internals.find_actor_row(each).state for each in (dead, other)} == {"DEAD"})

@@ -45,7 +45,7 @@ def langchain_refund(amount: int) -> None:
 def no_tracing_and_no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     agents.set_tracing_disabled(True)
     monkeypatch.setenv("LANGSMITH_TRACING_V2", "false")  # takes precedence over the other spellings
-    advice.GIVEN.clear()
+    advice.WARNED.clear()
     REFUNDS.clear()
 
 
@@ -63,7 +63,7 @@ def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
 
 
 def warnings() -> list[str]:
-    return [message % arguments for (message, _), arguments in advice.GIVEN.items()]
+    return [message % arguments for (message, _), arguments in advice.WARNED.items()]
 
 
 def three_turns(cls: type, clock: ManualClock) -> list[Any]:

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 @pytest.fixture
 def store() -> Iterator[kv.Client]:
-    advice.GIVEN.clear()
+    advice.WARNED.clear()
     with testing.memory_store() as store:
         yield store
 
@@ -78,14 +78,14 @@ def trainer_class() -> Any:
                 "gymnasium": (self._simulate(), self.environment.reset()[0].tolist()),
                 "hdrhistogram": self.latencies.encode(),
                 "own": (self.votes.name, dict(self.votes), self.sketch.counts),
-                "warnings": [each for each in advice.GIVEN.values() if "come" in str(each)],
+                "warnings": [each for each in advice.WARNED.values() if "come" in str(each)],
             }
 
     return Trainer
 
 
 def test_after_a_kill_the_actor_gives_the_results_of_the_plain_class() -> None:
-    advice.GIVEN.clear()
+    advice.WARNED.clear()
     (plain := trainer_class()()).begin()
     rule = kv.TypeRule(Sketch, save=lambda sketch: sketch.counts, load=Sketch)
     with testing.ray_store(members=1) as store:

@@ -35,7 +35,7 @@ def is_reached(gate: Path) -> bool:
 def warnings() -> set[tuple[str, str]]:
     """Returns the method and the kind of each early warning that this process has logged."""
     kinds = ("half", "without a commit", "nothing would restart", "one at a time")
-    return {(name.split(".")[-1], kind) for text, name in advice.GIVEN.copy() for kind in kinds if kind in text}
+    return {(name.split(".")[-1], kind) for text, name in advice.WARNED.copy() for kind in kinds if kind in text}
 
 
 class Observed:

@@ -1,7 +1,7 @@
 """Finds what a durable actor's methods have changed, by pickling the attributes and comparing with the previous bytes.
 
-That comparison is a *dirty check*. For example, after `self.count += 1`, `ChangeTracker.take` returns one change: the
-new pickle of `count`, under its key. `load` is the reverse, and builds the attributes from the stored keys.
+That comparison is a *dirty check*. For example, after `self.count += 1`, `ChangeTracker.dirty_check` returns one
+change: the new pickle of `count`, under its key. `load` is the reverse, and builds the attributes from the stored keys.
 
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to an object in an earlier attribute's pickle. Such a reference is the
@@ -12,7 +12,7 @@ Tables (each `kv.Table` and `kv.List`, entries.py) and large containers of immut
 keys of their own, and the attributes' pickles only refer to them. The key `index` lists the attributes. In this file, a
 path is a key without the actor's prefix, and a pickle is held as a list of byte strings, its pieces (pieces.py).
 
-`take` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
+`dirty_check` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
 1. Pickle the attributes.
 2. Compare those entries of the tables that may have changed.
@@ -21,7 +21,7 @@ path is a key without the actor's prefix, and a pickle is held as a list of byte
 4. Keep the new bytes for the next dirty check, and return the changes that have to be written.
 
 There is one shortcut, for a state whose attributes are all tables or *scalars* (None, bool, int, float, str, bytes). If
-only numbers were replaced, `_take_numbers` pickles only those numbers. The tables' entries are compared as usual.
+only numbers were replaced, `_save_numbers` pickles only those numbers. The tables' entries are compared as usual.
 
 A dirty check also loads some pickles on trial, to reject a value that no restart could load (`_require_loadable`). And
 it logs warnings: of slow pickling (`_warn_if_slow`, entry_cost.py), and of the cases in state/warnings/.
@@ -124,7 +124,7 @@ class ChangeTracker:
         """The number for the next new table."""
         self._simple_values: list[Any] | None = None
         """The attributes' values at the last dirty check, if each was a scalar or a table. None: the next dirty check
-        cannot use `_take_numbers`."""
+        cannot use `_save_numbers`."""
         self._references: list[SavedReference] = []
         """The `ObjectRef`s in the attributes. The list is never read. It keeps alive the value or error that has been
         fetched for each reference (state/objects/references.py)."""
@@ -177,7 +177,8 @@ class ChangeTracker:
 
         `find`: replaces pickle's import of each class or function that a pickle names.
         `is_readable`: tells whether `find` has found all classes of an alias. If not, the table keeps its own entry.
-        A reader outside the actor, which may lack the user's classes, passes these two (state/objects/unpickling.py).
+        A reader outside the actor, which may lack the user's classes, passes these two
+        (state/objects/missing_classes.py).
         `in_place`: lets a restart keep the locks, events and queues of `__init__` (state/objects/in_place.py)."""
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
@@ -218,7 +219,7 @@ class ChangeTracker:
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
         """Returns how many bytes belong to each attribute, for the cost of a call or the inspection of a state.
-        `changes`: the result of the last `take`, or the keys that were just loaded."""
+        `changes`: the result of the last `dirty_check`, or the keys that were just loaded."""
         holders = {entries.number: self._holder_of(entries) for entries in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
@@ -235,7 +236,7 @@ class ChangeTracker:
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
-    def take(
+    def dirty_check(
         self, attributes: Mapping[str, Any], authors: Collection[Author] = (), *, is_trial: bool = False
     ) -> Changes:
         """Returns the changes since the last dirty check, by path. `authors`: the calls that have run since then.
@@ -248,7 +249,7 @@ class ChangeTracker:
             # The shortcut does not search for shared objects, so it is ruled out if two entries share a part. It is
             # also ruled out if an entry holds a table, because an attribute may hold that same table.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
-                return self._take_numbers(attributes, numbers, compared, authors)
+                return self._save_numbers(attributes, numbers, compared, authors)
             # `compared` refers to the entries. Step 2 reads their reference counts, and would conclude that the user's
             # code still holds them.
             del compared
@@ -288,7 +289,7 @@ class ChangeTracker:
         self._is_restart = False
         self._references = references
         self._stored_tables.clear()
-        # `_take_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
+        # `_save_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
         # state of scalars can still list such a container: the bytes of a scalar may happen to look like pickle's
         # reference to the container (diffs/tracking.py).
         is_simple = not (aliases or self._containers.holders) and _SIMPLE.issuperset(map(type, attributes.values()))
@@ -386,7 +387,7 @@ class ChangeTracker:
                 names.append(name)
         return names
 
-    def _take_numbers(
+    def _save_numbers(
         self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
     ) -> Changes:
         """Completes a dirty check in which the attributes `names` hold new numbers, and all other attributes are the

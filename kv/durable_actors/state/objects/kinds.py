@@ -31,7 +31,7 @@ class TypeKind(Enum):
     """Ray's `ObjectRef`. It is saved as its value or error (references.py)."""
     HANDLE = auto()
     """The handle of a Ray actor. It is saved as the actor's name or id, unless this actor has created that actor
-    without a name (resources.py)."""
+    without a name (ray_handles.py)."""
     PLACEMENT_GROUP = auto()
     """It is saved as its id, unless `__init__` has made it (process/placement_groups.py)."""
 

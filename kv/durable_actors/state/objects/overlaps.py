@@ -25,7 +25,7 @@ from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeGuard
 
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.state.objects import frames
+from raft_actors.kv.durable_actors.state.objects import pandas_blocks
 from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX, imported
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ def overlapping(loose: list[object], saved: list[object]) -> list[list[Extent]]:
     groups = [group for group in _group_by_address(_candidates(loose, saved)) if _can_write_to_another(group)]
     if not groups:
         return []
-    trackers = frames.groups_by_array(saved)
+    trackers = pandas_blocks.groups_by_array(saved)
     return [group for group in groups if not _is_copied_on_write(group, trackers)]
 
 
@@ -236,7 +236,7 @@ def changing_together(loose: list[object], saved: list[object]) -> list[list[obj
     if not groups:
         return []
     index_ids = set()
-    for array in frames.arrays_of_indexes(saved):
+    for array in pandas_blocks.arrays_of_indexes(saved):
         index_ids.add(id(array))
         index_ids.add(id(owner_of(array)))
 

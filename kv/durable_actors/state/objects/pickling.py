@@ -34,7 +34,7 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.lists import List, inner_table
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
-from raft_actors.kv.durable_actors.state.objects import ended, frames, resources
+from raft_actors.kv.durable_actors.state.objects import ended, pandas_blocks, ray_handles, resources
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, SCALARS, TypeKind, imported, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import has_hooks, is_always_tried, runs_hooks
@@ -320,7 +320,7 @@ class StateCodec:
             case _ if cls is TrialPlaceholder and self._hides_actor:
                 return TrialPlaceholder, ()
             case TypeKind.PLACEMENT_GROUP if writing.is_state:
-                return resources.reduce_group(obj)
+                return ray_handles.reduce_group(obj)
             case _ if issubclass(cls, StoreHandle) and not has_users_rule:
                 return self._reduce_store_handle(obj)
             case _ if kind in _OF_THE_PROCESS:
@@ -375,7 +375,7 @@ class StateCodec:
         """Reduces an object that belongs to this process or cluster, such as a thread, or raises `Rejected`."""
         match kind_of(obj):
             case TypeKind.HANDLE:
-                return resources.reduce_handle(obj, is_state=is_state)
+                return ray_handles.reduce_handle(obj, is_state=is_state)
             case TypeKind.REFERENCE if is_state:
                 return self.references.reduce(obj)
             case TypeKind.THREAD if is_state:
@@ -514,7 +514,7 @@ class StateCodec:
         resolve = None if in_place is None else in_place.resolve
         if find is None and not self.allow_pickle:
             find = find_only_tables
-        pandas_groups: frames.Groups = {}
+        pandas_groups: pandas_blocks.Groups = {}
         find = partial(_find_adapted, find, pandas_groups)
         load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
         hides_actor = is_trial or self._hides_actor
@@ -600,23 +600,25 @@ def _reduce_ordinary(obj: object, writing: _Writing, *, has_users_rule: bool) ->
 @lru_cache(CLASSES_MAX)
 def _shared_memory_reducer(cls: Any) -> Callable[[ViewReducer, Any], Any] | None:
     """Returns the reducer for a class whose objects may share memory, other than `numpy.ndarray` itself."""
-    if issubclass(cls, frames.holder_classes()):
-        return lambda views, holder: frames.reduce_holder(views.groups, views.copies, holder)
+    if issubclass(cls, pandas_blocks.holder_classes()):
+        return lambda views, holder: pandas_blocks.reduce_holder(views.groups, views.copies, holder)
     if cls is MappingProxyType or issubclass(cls, imported("numpy.void")):
         return lambda _, view: reduce_wrapper(view)
     return ViewReducer.reduce_buffer if is_buffer(cls) else None
 
 
-def _find_adapted(find: pickles.Finder | None, groups: frames.Groups, module: str, name: str, import_: Any) -> Any:
+def _find_adapted(
+    find: pickles.Finder | None, groups: pandas_blocks.Groups, module: str, name: str, import_: Any
+) -> Any:
     """Resolves a module and a name in a pickle, as a `pickles.Finder`. Wraps the constructors of NumPy and pandas, so
-    that loaded arrays own their memory (views.py), and frames know what they share (frames.py). The caller's `find`, if
-    there is one, decides first whether the name is imported at all."""
+    that loaded arrays own their memory (views.py), and frames know what they share (pandas_blocks.py). The caller's
+    `find`, if there is one, decides first whether the name is imported at all."""
     if find is not None:
         return find(module, name, partial(_find_adapted, None, groups, import_=import_))
     if name == unpickle_client.__name__ and module == unpickle_client.__module__:
         return _load_old_client
-    if module.startswith("pandas.") and name in frames.HOLDER_MAKERS:
-        return frames.grouping(import_(module, name), groups, owner_of)
+    if module.startswith("pandas.") and name in pandas_blocks.HOLDER_MAKERS:
+        return pandas_blocks.grouping(import_(module, name), groups, owner_of)
     if module.startswith("numpy.") and name == "_frombuffer":
         return partial(owning, import_(module, name))
     return import_(module, name)

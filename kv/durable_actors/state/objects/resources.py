@@ -7,42 +7,24 @@ Such an object is a *resource*. What happens to a resource depends on where it i
     self.jobs["a"].pool = ThreadPoolExecutor()  # and any other resource is an error
 
 The table of types (kinds.py) says which classes are resources. A child actor, which this actor has created without a
-name, is a resource too, because Ray ends it with this actor's process. The handle of any other actor is saved as that
-actor's name or id.
+name, is a resource too, because Ray ends it with this actor's process. Other handles are saved (ray_handles.py).
 
-The file has four duties:
-
-- `ResourceAttributes` leaves the resources of `__init__` out of the saved attributes.
-- `reduce_handle`, `reduce_group` and `rejection` tell pickling.py how to save a handle or a placement group, and which
-  error to raise for an object that cannot be saved.
-- `revive` replaces a dead handle or placement group in a loaded attribute by the live one that `__init__` has made.
-- `needs_a_new_process` decides whether the process must exit after a failed commit, because resources are still
-  running.
+`ResourceAttributes` handles the first line of the example, and `rejection` the last.
 """
 
 from __future__ import annotations
 
 import io
-import weakref
-from collections.abc import Collection, Iterable, Mapping
-from types import FunctionType
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.durable_actors.process import placement_groups, ray_objects
+from raft_actors.kv.durable_actors.process import ray_objects
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.objects.init_tasks import InitTasks, can_be_cancelled
 from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, kind_of
-from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.stored_names import load_group, load_named_handle, load_unnamed_handle
 from raft_actors.kv.pickling.library_types import Rejected
-from raft_actors.network import ray_internals
 
-_SAVE_AN_INDEX: Final = (
-    "let __init__ create the children in an attribute that holds only children, such as a list, and save a child's "
-    "index instead of its handle (for an object that wraps children, such as an ActorPool, use transient=)"
-)
 _SAVE_A_POSITION: Final = (
     "keep the generator in an attribute of its own, listed in transient=, keep its position in a saved attribute, and "
     "in __setstate__ create the generator again at that position"
@@ -140,61 +122,6 @@ def _has_threads_or_tasks(value: Any) -> bool:
     return any(kind_of(member) in (TypeKind.THREAD, TypeKind.TASK) for member in _members(value))
 
 
-def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
-    """Saves an actor's handle by the actor's name, or else by its id. Raises `Rejected` for a child in the state.
-    `is_state`: False for a call's result, which may be a child."""
-    if type(handle) is ray_objects.DeadHandle:
-        return handle.__reduce__()
-    actor = ray_objects.identify(handle)
-    if actor.name is not None:
-        return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle), ray_objects.cluster_name())
-    if actor.is_owned and is_state:
-        raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
-    return load_unnamed_handle, ray_objects.encode_handle(handle)
-
-
-def reduce_group(group: Any) -> Any:
-    """Saves a placement group that `__init__` has made by its position among the groups of `__init__`, so that it
-    loads as the next `__init__`'s group (process/placement_groups.py). Any other group follows the ordinary rules."""
-    group_id = group.id.hex()
-    if group_id not in placement_groups.MADE:
-        return NotImplemented
-    return load_group, (placement_groups.MADE.index(group_id), group_id)
-
-
-def revive(saved: Any, created: Any) -> Any:
-    """Returns an attribute's saved value, with the live handle or placement group of `__init__` in place of a dead one.
-    `created` is the attribute's value after `__init__`. In a list, tuple or dict, the replacement is the item of
-    `created` with the same index or key. Raises `HeadUnreachable`.
-
-    Only a new actor's first load does this, and no restart (start/installing.py). For example, a second job continues
-    from the first job's state, whose `self.worker` has died, and passes a new worker to `__init__`."""
-
-    def choose(old: Any, new: Any) -> Any:
-        return new if _is_alive(new) and _is_alive(old) is False else old
-
-    if type(saved) is not type(created) or type(saved) not in (list, tuple, dict):
-        return choose(saved, created)
-    keys = saved.keys() & created.keys() if type(saved) is dict else range(min(len(saved), len(created)))
-    changes = {}
-    for key in keys:
-        chosen = choose(saved[key], created[key])
-        if chosen is not saved[key]:
-            changes[key] = chosen
-    if type(saved) is tuple and changes:
-        return tuple(changes.get(index, member) for index, member in enumerate(saved))
-    for key, new in changes.items():
-        saved[key] = new  # in place, because another attribute may share the container
-    return saved
-
-
-def _is_alive(value: Any) -> bool | None:
-    """None: the value is neither a handle nor a placement group."""
-    if kind_of(value) is TypeKind.HANDLE:
-        return ray_objects.is_alive(value)
-    return placement_groups.is_alive(value) if kind_of(value) is TypeKind.PLACEMENT_GROUP else None
-
-
 def rejection(value: Any) -> Rejected:
     """Returns the error for an object that cannot outlive its process."""
     if isinstance(value, io.IOBase):
@@ -205,35 +132,3 @@ def rejection(value: Any) -> Rejected:
         return Rejected("it holds an event loop")
     name = f"{type(value).__module__}.{type(value).__name__}".replace("_thread._local", "threading.local")
     return Rejected(f"it holds a {name}")
-
-
-def releases_something(value: Any) -> bool:
-    """Whether Python code runs when the object is dropped, as it does to delete a `TemporaryDirectory`."""
-    if kind_of(value) is not TypeKind.MUTABLE:
-        return False
-    if isinstance(getattr(type(value), "__del__", None), FunctionType):
-        return True
-    callbacks = [weak.__callback__ for weak in weakref.getweakrefs(value) if type(weak) is weakref.ref]
-    return any(type(callback) is weakref.finalize for callback in callbacks)
-
-
-def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
-    """After a failed commit, the user's object (`actor`) is discarded, and a new one is built. Returns whether that
-    needs a new process. `saved` and `unsaved`: the values of the old object's saved and unsaved attributes.
-
-    A new process is needed if these values hold something that would keep running beside the new object, such as a
-    thread. It is also needed if dropping a saved value would release something that the new object needs, such as a
-    temporary directory. Tasks do not count, because they can be cancelled."""
-    try:
-        if any(map(_keeps_running, reachable(unsaved, actor))):
-            return True
-        return any(_keeps_running(obj) or releases_something(obj) for obj in reachable(saved, actor))
-    except HeadUnreachable:
-        return True
-
-
-def _keeps_running(value: Any) -> bool:
-    kind = kind_of(value)
-    if kind is TypeKind.HANDLE:
-        return ray_objects.identify(value).is_owned
-    return kind is TypeKind.EXECUTOR or (kind is TypeKind.THREAD and value.is_alive())

@@ -99,7 +99,7 @@ class ViewReducer:
     loose: list[Any] = field(default_factory=list)
     """The loose objects that the pickler has met. If there are any, pickling.py calls `find_roots` after the dump."""
     groups: dict[int, list[Any]] = field(default_factory=dict)
-    """Which blocks and indexes of pandas share their arrays (frames.py)."""
+    """Which blocks and indexes of pandas share their arrays (pandas_blocks.py)."""
     copies: dict[int, Any] = field(default_factory=dict)
     """By the id of a view in a frame, the copy that pandas would pickle. The base of such a view is not saved."""
     _written: set[int] = field(default_factory=set)

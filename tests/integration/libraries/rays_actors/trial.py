@@ -37,7 +37,7 @@ class Trial:
         log = self.folder / "warnings"
 
         def copy_warnings(_: object) -> int:
-            log.write_text("".join(f"{message % details}\n" for (message, _), details in advice.GIVEN.items()))
+            log.write_text("".join(f"{message % details}\n" for (message, _), details in advice.WARNED.items()))
             handler = logging.FileHandler(log)
             handler.addFilter(lambda record: record.funcName == "warn_once")
             advice.LOG.addHandler(handler)

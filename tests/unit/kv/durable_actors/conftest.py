@@ -23,8 +23,8 @@ from tests.support.kv.watched import WatchedServers
 @pytest.fixture(autouse=True)
 def forget_warnings() -> None:
     """A process logs each warning once, and many tests use the same class names."""
-    advice.GIVEN.clear()
-    advice.LOGGED.clear()
+    advice.WARNED.clear()
+    advice.FOR_DOCTOR.clear()
 
 
 @pytest.fixture

@@ -41,7 +41,7 @@ class SavedAttributes:
         return ChangeTracker("It", StateCodec(None, allow_pickle=True, timeout_s=0), self.stored)
 
     def save(self) -> Changes:
-        apply_changes(self.stored, changes := self.tracker.take(vars(self.live)))
+        apply_changes(self.stored, changes := self.tracker.dirty_check(vars(self.live)))
         return changes
 
     def restart(self) -> Changes:

@@ -163,7 +163,7 @@ async def test_only_lasting_work_that_nothing_restarts_is_logged(
     let_time_pass(poller)
     await end()
     assert warnings() == ({("start", "nothing would restart")} if case == "lasts" else set())
-    assert any("use kv.send(self.method, delay_s=...)" in text for text, _ in advice.GIVEN) == (case == "lasts")
+    assert any("use kv.send(self.method, delay_s=...)" in text for text, _ in advice.WARNED) == (case == "lasts")
 
 
 @on_a_loop
@@ -218,7 +218,7 @@ def test_a_saved_secret_gets_one_warning_until_it_is_transient(
             vars(self).update(attributes)
 
     def warned(**settings: Any) -> list[str]:
-        advice.GIVEN.clear()
+        advice.WARNED.clear()
         caplog.clear()
         actor = durable(Holder, key="it", **settings)()
         for note in "ab":

@@ -589,7 +589,7 @@ def test_a_message_that_keeps_calls_waiting_is_named_and_asking_by_a_message_cur
             kv.send(kv.entities(Asking, "bank")["ann"].pay, "bob", 5)
 
     def warnings() -> list[str]:
-        return [text for _, text, _ in advice.LOGGED.copy().values() if "runs alone" in text]
+        return [text for _, text, _ in advice.FOR_DOCTOR.copy().values() if "runs alone" in text]
 
     monkeypatch.setattr(watchdog, "LONG_S", 0)
     monkeypatch.setattr(watchdog, "CHECK_EVERY_S", 0.01)
@@ -603,7 +603,7 @@ def test_a_message_that_keeps_calls_waiting_is_named_and_asking_by_a_message_cur
     until(warnings)
     assert warnings()[0].startswith("Asking.add_after_gate (message) of '.entities/bank/bob' has run for over")
     assert ("ask that entity by kv.send" in caplog.text, "without @kv.exclusive" in caplog.text) == (True, False)
-    advice.LOGGED.clear()  # as if another entity's event had replaced this one
+    advice.FOR_DOCTOR.clear()  # as if another entity's event had replaced this one
     until(warnings)
     assert caplog.text.count("runs alone") == 1
     GATE.set()
@@ -1074,7 +1074,7 @@ def test_changed_code_alone_is_warned_of(caplog: pytest.LogCaptureFixture) -> No
 
 
 def test_the_warning_names_an_omitted_argument_and_ends_once_that_is_repeated(caplog: pytest.LogCaptureFixture) -> None:
-    advice.GIVEN.clear()
+    advice.WARNED.clear()
     kv.entities(Account, "bank", hosts=1)
     kv.entities(Account, "bank", hosts=1)
     assert not caplog.text

@@ -193,9 +193,9 @@ def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     monkeypatch.setattr(lifecycle, "ActorMonitor", mock.Mock())
     monkeypatch.setattr(cleanup, "in_background", lambda job: job())
     for _ in range(2):
-        advice.GIVEN.clear()
+        advice.WARNED.clear()
         progress(**settings)
-    assert caplog.text.count("in a later job it will not start") == len(advice.LOGGED) == (not settings)
+    assert caplog.text.count("in a later job it will not start") == len(advice.FOR_DOCTOR) == (not settings)
 
 
 @pytest.mark.usefixtures("rig")

@@ -652,7 +652,7 @@ class TestCostlySharing:
         assert slowed(caplog) == ["items of Chat.items"]
         assert "(now 100): store a key in place of the shared object, or use a plain list" in caplog.text
         self.post(actor, 1)
-        advice.GIVEN.clear()
+        advice.WARNED.clear()
         release()
         assert slowed(caplog) == ["items of Chat.items"] * 2
 
@@ -665,7 +665,7 @@ class TestCostlySharing:
     @pytest.mark.parametrize("cure", [list, lambda items: kv.List({"author": "ann"} for _ in items)])
     def test_each_cure_works(self, cure: Any, caplog: pytest.LogCaptureFixture) -> None:
         self.post(release(), 100)
-        advice.GIVEN.clear()
+        advice.WARNED.clear()
         caplog.clear()
         actor = release(partial(cure, ()), version=2, migrate=lambda saved, _: saved | {"items": cure(saved["items"])})
         self.post(actor, 100, lambda self: self.items[0]["author"])

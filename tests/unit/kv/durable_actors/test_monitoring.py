@@ -190,8 +190,8 @@ class TestNotes:
 
     def test_a_restart_keeps_a_warning_and_a_new_actor_drops_it(self, store: kv.Client, rig: DurableRig) -> None:
         for subject in ("a", "b", "b"):
-            advice.GIVEN.clear()
-            advice.LOGGED.clear()
+            advice.WARNED.clear()
+            advice.FOR_DOCTOR.clear()
             advice.warn_once("%s is slow", subject)
             NotesWriter(()).update(live(old := Shelf()))
         assert repeated() == ["a is slow", "b is slow"]

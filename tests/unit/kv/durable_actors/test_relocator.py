@@ -87,7 +87,7 @@ class Site:
 
 @pytest.fixture
 def site(kv_store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Site:
-    monkeypatch.setattr(advice, "GIVEN", {})
+    monkeypatch.setattr(advice, "WARNED", {})
     return Site(monkeypatch)
 
 

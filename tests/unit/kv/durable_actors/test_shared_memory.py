@@ -17,7 +17,7 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.objects import frames
+from raft_actors.kv.durable_actors.state.objects import pandas_blocks
 from raft_actors.kv.durable_actors.state.objects.views import ViewReducer
 from raft_actors.kv.pickling import stored_names
 from tests.support.kv.boxes import box
@@ -101,7 +101,7 @@ def test_pandas_separates_the_frames_that_release_1_1_0_has_saved(store: kv.Clie
 
 
 def test_the_blocks_of_an_unknown_pandas_get_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frames, "references_of", lambda holder: (stored_names.references_of(holder)[0], None))
+    monkeypatch.setattr(pandas_blocks, "references_of", lambda holder: (stored_names.references_of(holder)[0], None))
     for case in SAVED_BY_ANY_RELEASE[:4]:
         assert_writes_reach_the_same(case, "attribute", MODULES)
 

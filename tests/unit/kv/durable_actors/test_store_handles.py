@@ -180,7 +180,7 @@ def test_an_old_handle_of_another_store_warns_at_each_start_until_it_is_replaced
     cure: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     def warns_in_a_new_process() -> bool:
-        advice.GIVEN.clear()
+        advice.WARNED.clear()
         caplog.clear()
         get(bank_in("staging", **options)["ann"].credit.remote(1))
         return WARNING in caplog.text
