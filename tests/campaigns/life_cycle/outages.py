@@ -16,11 +16,13 @@ from tests.support.kv.durable import Fault, passes
 
 
 class HeldWrite:
-    """The first write of a host once `is_due`. The write reaches the store when `released` is set."""
+    """The first write of a host for whose bytes `is_due`. The write reaches the store when `released` is set."""
 
-    def __init__(self, is_due: Callable[[], bool]) -> None:
+    def __init__(self, is_due: Callable[[bytes], bool]) -> None:
         self.is_due = is_due
-        self.reached, self.released = threading.Event(), threading.Event()
+        self.reached = threading.Event()
+        self.released = threading.Event()
+        self.ended = threading.Event()
 
 
 class StoreFaults:
@@ -41,15 +43,15 @@ class StoreFaults:
             return prepare(calls, *arguments)
 
         def wait_with_fault(calls: Calls, request: Any, *arguments: Any) -> Any:
-            fault = passes if request.read is not None else self._fault_of_write(calls)
+            fault = passes if request.read is not None else self._fault_of_write(calls, request.data)
             return fault(lambda: wait(calls, request, *arguments))
 
         patch.setattr(Calls, "_prepare", prepare_or_fail)
         patch.setattr(Calls, "wait", wait_with_fault)
 
-    def _fault_of_write(self, calls: Calls) -> Fault:
+    def _fault_of_write(self, calls: Calls, payload: bytes) -> Fault:
         host, held = self.held or (None, None)
-        if host and held and held.is_due() and not held.reached.is_set() and _is_of(host, calls):
+        if host and held and not held.reached.is_set() and _is_of(host, calls) and held.is_due(payload):
             held.reached.set()
             return lambda send: self._send_later(held, send)
         try:
@@ -64,6 +66,7 @@ class StoreFaults:
             return send()
         finally:
             self._is_released.value = False
+            held.ended.set()
 
 
 def clients_of(host: MemoryHost) -> list[kv.Client]:

@@ -7,6 +7,7 @@ model.py demands more of those. Each world leaves out some kinds of events, so t
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import random
@@ -78,7 +79,7 @@ class LifeCycleWorld:
         self._may_leave = choose.random() < 0.6
         chosen = choose.sample([self._cancel, self._delete, self._prune, self._deploy], choose.randint(2, 4))
         if not self.is_calm:
-            faults = [self._restart, self._hold_and_restart, self._lose_write] * 2
+            faults = [self._restart, self._hold_and_restart, self._hold_creation, self._lose_write] * 2
             faults += [self._kill, self._stop, self._outage, self._let_records_expire]
             chosen += choose.sample(faults, choose.randint(1, 4))
         self._events = [self._call] * 8 + [self._stream, self._map, self._map, self._advance, self._advance, *chosen]
@@ -286,20 +287,52 @@ class LifeCycleWorld:
         raises without a change, so the write must not apply after that answer."""
         errand = self._errand(self._random.choice(self._entities), ["raise at a repeat", "add"])
         spares_load, outlasts_answer = self._random.random() < 0.8, self._random.random() < 0.6
-        held, plan = HeldWrite(lambda: bool(errand.runs) or not spares_load), self._route._plan
+        held = HeldWrite(lambda _: bool(errand.runs) or not spares_load)
         if not outlasts_answer:
             self._after(6, held.released.set)
-        if not (plan and plan.hosts and (actor := self._route.find(plan.hosts_of(errand.entity)[-1]))):
-            return
+        answer = self._restart_during(held, errand)
+        if answer is not None:
+            self._note("held write")
+            answer.add_done_callback(lambda _: held.released.set())
+
+    def _hold_creation(self) -> None:
+        """Kills a host during the first or second write of a new entity. The call's retry creates the entity, and only
+        reads, so a deletion then leaves no key at all. The held write arrives last, and must not revive the entity."""
+        entity = f"new-{self._position}-"
+        spared_count = self._random.randint(0, 1)
+        write_numbers = itertools.count()
+        held = HeldWrite(lambda payload: entity.encode() in payload and next(write_numbers) == spared_count)
+
+        def delete_and_release(answer: Future[Any]) -> None:
+            with contextlib.suppress(RaftActorsError, CancelledError):
+                answer.result()
+            try:
+                self._accounts.delete(entity)
+            finally:
+                held.released.set()
+                held.ended.wait()
+
+        answer = self._restart_during(held, self._errand(entity, []))
+        if answer is not None:
+            self._note("held creation")
+            self._operate("delete", partial(delete_and_release, answer), entity=entity)
+
+    def _restart_during(self, held: HeldWrite, errand: Errand) -> Future[Any] | None:
+        """Makes the call, and restarts its host once the write is held. Returns the call's answer, or None if the host
+        has made no such write."""
+        plan = self._route._plan
+        actor = self._route.find(plan.hosts_of(errand.entity)[-1]) if plan and plan.hosts else None
+        if actor is None:
+            return None
         self._faults.held = actor.host, held
         answer = self._answers.get(self._submit("work", errand))
-        if answer is not None and held.reached.wait(10 * COMMIT_S):
-            self._note("held write")
-            self._crash(actor, restarts=True)
-            answer.add_done_callback(lambda _: held.released.set())
-        else:
-            held.released.set()
+        is_held = answer is not None and held.reached.wait(10 * COMMIT_S)
         self._faults.held = None
+        if not is_held:
+            held.released.set()
+            return None
+        self._crash(actor, restarts=True)
+        return answer
 
     def _outage(self) -> None:
         self._note("outage")
