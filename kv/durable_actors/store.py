@@ -171,12 +171,12 @@ class EncodedCommit:
         self.ttls_ms |= other.ttls_ms
         self.size_bytes += other.size_bytes
 
-    def send(self, store: Client, *, may_overdraw: bool = False, if_empty: str | None = None) -> Committed:
+    def send(self, store: Client, *, may_overdraw: bool = False, if_empty: Sequence[str] = ()) -> Committed:
         """Commits, and blocks until the store answers. `may_overdraw`: whether the commit may exceed the store's quota
-        by the overdraft. `if_empty`: a further condition, that no key begins with this prefix."""
+        by the overdraft. `if_empty`: a further condition, that no key begins with any of these prefixes."""
         conditions: list[Any] = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
-        if if_empty is not None:
-            conditions.append((ConditionKind.RANGE_IS, if_empty, Scanned(None, None, key_count=0, newest=0)))
+        for prefix in if_empty:
+            conditions.append((ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0)))
         request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
         return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
 

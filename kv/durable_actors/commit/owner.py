@@ -267,13 +267,15 @@ class CurrentInstance:
         self._replaced_message = str(error)
         raise error
 
-    def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
+    def take(self, head_version: int | None, manifest: Versioned[Any] | None, if_empty: Sequence[str] = ()) -> None:
         """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
         `head_version`: the version that the head must still have, usually the result of `require_latest`. It is None
         only if this instance has never held the head. An entity passes a version even then (start/loading.py).
 
         `manifest`: the value to write, and the version that the caller has read. None: no state is stored.
+
+        `if_empty`: prefixes under which no key may exist.
 
         The write always compares the manifest's version, and rewrites a stored manifest. Suppose that B reads the
         manifest at version 11, and B's write is delayed. C takes the head, which moves the manifest to version 21. B's
@@ -294,7 +296,14 @@ class CurrentInstance:
         changes = {} if manifest is None else {self.keys.manifest: manifest.value}
         try:
             # The manifest may list one more replaced actor, and a full store must not keep a state from loading.
-            commit = partial(self._commit_if, versions, self._next_head(), changes, may_overdraw=manifest is not None)
+            commit = partial(
+                self._commit_if,
+                versions,
+                self._next_head(),
+                changes,
+                may_overdraw=manifest is not None,
+                if_empty=if_empty,
+            )
             self.connection.making_space(commit)
         except OperationError as failure:
             if failure.outcome == "unknown":
@@ -332,12 +341,18 @@ class CurrentInstance:
         return self._last_sent.encode()
 
     def _commit_if(
-        self, versions: Mapping[str, int], head: str, changes: Mapping[str, Any], *, may_overdraw: bool = False
+        self,
+        versions: Mapping[str, int],
+        head: str,
+        changes: Mapping[str, Any],
+        *,
+        may_overdraw: bool = False,
+        if_empty: Sequence[str] = (),
     ) -> None:
-        """Commits if the keys have these `versions`. Raises `HeadChanged` if any version differs."""
+        """Commits if the keys have these `versions`, and no key is under `if_empty`. Otherwise raises `HeadChanged`."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
         began_s = self._timing.now_s()
-        committed = commit.send(self.store, may_overdraw=may_overdraw)
+        committed = commit.send(self.store, may_overdraw=may_overdraw, if_empty=if_empty)
         if not committed.held:
             raise HeadChanged
         self._note_applied(Versioned(head, committed.versions[self.keys.head]))

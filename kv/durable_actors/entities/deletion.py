@@ -90,7 +90,7 @@ def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_u
 
     def send(changes: Changes) -> dict[str, int]:
         # A sender does not write its target's head key, so the commit itself has to look for messages.
-        if_empty = writer.keys.others_messages if if_unused else None
+        if_empty = [writer.keys.others_messages] if if_unused else []
         committed = EncodedCommit.of(store, writer.versions, changes).send(store, may_overdraw=True, if_empty=if_empty)
         if not committed.held:
             raise Conflict("the entity has changed during its deletion: delete again", outcome="not_done")

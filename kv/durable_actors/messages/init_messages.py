@@ -53,7 +53,7 @@ def prepare_messages(
     """Runs before the first commit of each load, as the `StartHook` (start/dependencies.py) of every object that can
     get messages. `sent`: the messages and queue items of this run of `__init__`. Returns the manifest to commit."""
     current = live.current
-    if not stored.exists:
+    if not stored.exists and stored.may_have_own_messages:
         _delete_leftover_messages(current)
     if not sent:
         return manifest

@@ -15,12 +15,17 @@ The *head* names the one process which may write the state. `Loader.load` takes 
 
 Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
 
-An entity is loaded far more often, so its first load may be one read, without any write (`Loader.load_at_once`).
+An entity is loaded far more often, so its first load begins by reading all its keys at one moment, and then tries a
+shorter way. If that fails, the entity takes the four steps.
+
+    the read finds    the shorter way           further requests to the store
+    a state           `Loader.load_at_once`     none: the entity's first commit takes the head
+    no key at all     `Loader.take_if_empty`    one, which takes the head
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -45,7 +50,7 @@ from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.start.versions import require_compatible
 from raft_actors.kv.durable_actors.store import time_of_day_s
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.kv.protocol.values import decode_listed
 
 
@@ -67,6 +72,8 @@ class StoredState:
     is_replaced: bool
     """Whether the state is missing, or a deletion or a copy was the last to write its head. The records of this actor's
     earlier calls may then be gone (`CurrentInstance.may_lack_records`)."""
+    may_have_own_messages: bool = True
+    """False if the load has proved that the store holds no message of this actor to itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +109,10 @@ class Loader:
         """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
         and the store's errors."""
         head, found = self.current.head_reader.read(self.settings.timeout_s)
+        return self._admit(head, found)
+
+    def _admit(self, head: Versioned[Any] | None, found: Versioned[Any] | None) -> _Admission:
+        """`head` and `found`: the head key and the manifest key, as read at one moment; None: the key is missing."""
         head_version = self.current.require_latest(head)
         manifest = None if found is None else ActorManifest.decode(found.value)
         if head_version is None and not self.succession.belongs_to_an_actor:
@@ -144,20 +155,36 @@ class Loader:
         cannot use them. Raises that error, and what `admit` raises."""
         while True:
             try:
-                state = self._read(self._take(trial))
+                admission = self.admit()
+                self._try_state(admission, trial)
+                state = self._read(self._take(admission))
                 self.current.compare()  # `_read` scans page by page, so a successor's write could have mixed two states
                 return state
             except (HeadChanged, GenerationChanged):
                 continue
 
-    def load_at_once(self) -> StoredState | None:
-        """Returns the state without taking the head, which the first commit then does. Raises what `admit` does.
+    def take_if_empty(self) -> StoredState | None:
+        """Takes the head of a new entity, on the condition that the entity has no key. The condition replaces every
+        read of `load`. Returns the empty state, or None if a key exists and `load` is needed.
 
-        Returns None if `load` is needed: the connection offers no such read, or the state is missing, is too large, has
-        another class or version, has just been deleted or copied, or has keys to clean up."""
+        This write must not create the state too. Suppose that the write is delayed, and its host dies. Another host
+        creates the entity, and the user deletes the entity. The condition is now true again, so the write applies."""
         keys = self.current.keys
-        found = self.current.connection.read_at_once(keys)
-        if found is None or keys.head not in found or keys.manifest not in found:
+        admission = self._admit(head=None, found=None)
+        try:
+            state = self._take(admission, if_empty=(keys.data, keys.own_messages))
+        except HeadChanged:
+            return None
+        return replace(state, may_have_own_messages=False)
+
+    def load_at_once(self, found: dict[str, Versioned[Encoded]]) -> StoredState | None:
+        """Returns the state without taking the head, which the first commit then does. Raises what `admit` does.
+        `found`: the head key, the manifest and the data, as read at one moment.
+
+        Returns None if `load` is needed: the state is missing, has another class or version, has just been deleted or
+        copied, or has keys to clean up."""
+        keys = self.current.keys
+        if keys.head not in found or keys.manifest not in found:
             return None
         stored = {key: decode_listed(encoded.value, allow_pickle=False) for key, encoded in found.items()}
         head = Versioned(stored.pop(keys.head), found[keys.head].version)
@@ -177,10 +204,8 @@ class Loader:
         self.current.assume(head)
         return state
 
-    def _take(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
-        """Steps 1 to 3. Returns the state without its keys, which `_read` fills in."""
-        admission = self.admit()
-        found = admission.found
+    def _try_state(self, admission: _Admission, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> None:
+        """Step 2."""
         old = admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
             state = read_generation(self.current.store, self.current.keys, old)
@@ -188,6 +213,11 @@ class Loader:
                 raise HeadChanged  # the manifest has changed during the read, so `load` begins again
             # The running instance may still change these attributes, so `_read` reads them again.
             self._check_and_record_attempt(admission, lambda: trial(old, open_bundles(state.stored)))
+
+    def _take(self, admission: _Admission, if_empty: Sequence[str] = ()) -> StoredState:
+        """Step 3. Returns the state without its keys, which `_read` fills in."""
+        found = admission.found
+        old = admission.manifest
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,
@@ -203,7 +233,7 @@ class Loader:
             found = replace(found, value=found.value | {"replaced": manifest.replaced, "job": manifest.job})
         self.current.committed_s = admission.committed_s
         self.current.changed_s = admission.changed_s
-        self.current.take(admission.head_version, found)
+        self.current.take(admission.head_version, found, if_empty)
         return StoredState(
             manifest,
             exists=old is not None,

@@ -354,8 +354,11 @@ class ObjectBuilder:
         Only an entity's first load may skip taking the head, and leave that to the first commit. If every load did so,
         another busy instance could change the head before each commit, and a call would run again for ever."""
         loader = self._loader()
-        stored = None if self._has_loaded else loader.load_at_once()
+        found = None if self._has_loaded else loader.current.connection.read_at_once(loader.current.keys)
+        stored = loader.load_at_once(found) if found else None
         self._has_loaded = True
+        if found == {}:  # the entity is new
+            stored = loader.take_if_empty()
         if stored is None:
             stored = loader.load(trial)
         may_convert = self._dependencies.uses_bundles and value_bytes_max(loader.current.store) >= VALUE_LIMIT_BYTES_MIN

@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.entities import order
 from raft_actors.kv.durable_actors.entities.caller.deployment import _new_plan
+from raft_actors.kv.durable_actors.entities.deletion import delete_from_outside
 from raft_actors.kv.durable_actors.entities.host import (
     expiring_calls,
     group_commit,
@@ -40,6 +41,7 @@ from raft_actors.kv.durable_actors.entities.host.context import Cause
 from raft_actors.kv.durable_actors.entities.host.host import Host
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.entities.task_ids import short_id
+from raft_actors.kv.durable_actors.layout import MANIFESTS, MESSAGES
 from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 from raft_actors.kv.durable_actors.messages.stored import timer_key
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
@@ -66,6 +68,7 @@ from tests.support.kv.waiters import LONG_S, until
 pytestmark = pytest.mark.usefixtures("rig")
 
 GATE = threading.Event()
+ANN = ".entities/c/ann"
 
 
 @kv.durable(keep_calls=2)
@@ -425,7 +428,7 @@ async def test_a_start_never_puts_an_older_time_of_the_last_commit_back(
     if is_read_first:
         rig.writes.append(gate)
     else:
-        monkeypatch.setattr(loading.Loader, "load_at_once", lambda _: None)
+        monkeypatch.setattr(loading.Loader, "load_at_once", lambda *_: None)
         monkeypatch.setattr(CurrentInstance, "take", lambda *args: gate(lambda: take(*args)))
     reading = asyncio.create_task(world.call(world.host(), "b", "read"))
     await gate.reached()
@@ -576,6 +579,81 @@ async def test_an_activating_call_takes_one_read_and_one_commit(
     assert [request.op for request in rig.sent] == ["scan_many", "commit"]
     await world.call(host, "c", "read_stale")
     assert len(rig.sent) == 2
+
+
+@both_kinds
+@on_a_loop
+async def test_a_new_entitys_first_call_takes_one_read_and_three_commits(
+    cls: type, world: World, rig: DurableRig
+) -> None:
+    assert await world.call(world.host(cls), "a", "add") == 1
+    assert [request.op for request in rig.sent] == ["scan_many", "commit", "commit", "commit"]
+
+
+@both_kinds
+@pytest.mark.parametrize("passed_count", [0, 1])
+@on_a_loop
+async def test_a_dead_hosts_delayed_creation_does_not_revive_a_deleted_entity(
+    cls: type, passed_count: int, world: World, rig: DurableRig, store: kv.Client
+) -> None:
+    has_arrived = threading.Event()
+
+    def arrive(send: Any) -> None:
+        send()
+        has_arrived.set()
+        raise Exited
+
+    rig.writes.extend([*[passes] * passed_count, gate := Gate(arrive)])
+    lost = asyncio.create_task(world.call(dead := world.host(cls), "a", "read"))
+    await gate.reached()
+    dead.close()
+    assert await world.call(world.host(cls), "a", "read") == 0
+    await asyncio.to_thread(delete_from_outside, store, ANN, unchanged_s=None)
+    assert not await store.aio.scan(".durable/")
+    gate.open()
+    await asyncio.to_thread(until, has_arrived.is_set)
+    await asyncio.gather(lost, return_exceptions=True)
+    assert not await store.aio.scan(MANIFESTS)
+    assert await world.call(world.host(cls), "b", "add") == 1
+
+
+@both_kinds
+@pytest.mark.parametrize("rival", ["commits the call", "commits the call and is deleted", "leaves a timer"])
+@on_a_loop
+async def test_a_creation_notices_keys_that_were_written_after_its_read(
+    cls: type, rival: str, world: World, rig: DurableRig, store: kv.Client
+) -> None:
+    rig.writes.append(gate := Gate())
+    creating = asyncio.create_task(world.call(world.host(cls), "a", "add"))
+    await gate.reached()
+    if rival == "leaves a timer":
+        await store.aio.put(timer_key(ANN, "old"), "leftover")
+    else:
+        assert await world.call(world.host(cls), "a", "add") == 1
+    if "deleted" in rival:
+        await asyncio.to_thread(delete_from_outside, store, ANN, unchanged_s=None)
+    gate.open()
+    if "deleted" in rival:
+        with pytest.raises(kv.Interrupted):
+            await creating
+        assert not await store.aio.scan(MANIFESTS)
+    else:
+        assert await creating == await world.call(world.host(cls), "b", "read") == 1
+        assert not await store.aio.scan(MESSAGES)
+
+
+@both_kinds
+@pytest.mark.parametrize("passed_count", [0, 1])
+@pytest.mark.parametrize("fault", [down, full, request_lost, answer_lost])
+@on_a_loop
+async def test_the_retry_of_a_failed_creation_applies_once(
+    cls: type, passed_count: int, fault: Fault, world: World, rig: DurableRig
+) -> None:
+    host = world.host(cls)
+    rig.writes.extend([*[passes] * passed_count, fault])
+    with contextlib.suppress(kv.OperationError):
+        await world.call(host, "a", "add")
+    assert [await world.call(host, "a", "add"), await world.call(world.host(cls), "b", "add")] == [1, 2]
 
 
 @both_kinds
