@@ -27,14 +27,8 @@ from raft_actors.kv.durable_actors.admin.listing import (
 )
 from raft_actors.kv.durable_actors.admin.repairing import scan_messages
 from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, CollectionPlan
-from raft_actors.kv.durable_actors.layout import (
-    DELETE_IF_UNUSED,
-    ENTITIES,
-    ActorHead,
-    ActorKeys,
-    ActorNotes,
-    LoggedWarning,
-)
+from raft_actors.kv.durable_actors.head import ActorHead
+from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, ActorKeys, ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process.ray_process import is_running
 from raft_actors.network.actors import head_timeout
 

@@ -7,7 +7,8 @@ The files at the top are what users or stored data depend on, and the boundary t
 - decorator.py: `durable`, the decorators of methods, `atomic`, `enqueue` and `send`. settings.py: their arguments.
 - deleting.py: `delete_durable`.
 - table.py: `Table`. lists.py: `List`. errors.py: the errors.
-- layout.py: an actor's keys in the store. collection_keys.py: the keys that describe a collection of entities.
+- layout.py: an actor's keys in the store. head.py and records.py: the values of its head key and of its calls' records.
+- collection_keys.py: the keys that describe a collection of entities.
 - stored_names.py: the functions that stored pickles call. store_handles.py: what a saved handle of a store means.
 - store.py: the only file that uses private members of the store's client.
 

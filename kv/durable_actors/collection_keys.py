@@ -8,7 +8,7 @@ are called hosts. With two hosts, "chat" has these keys, beside the ordinary sta
       hosts/chat/0              what each host reports about itself, for listings (`HostStatus`)
       hosts/chat/1
 
-A *generation* here is one set of hosts, and is unrelated to the generations of a state's keys. A *deployment* by
+A *generation* is one set of hosts. A *deployment* by
 `kv.entities` starts a new generation. So does a *relocation*, in which the hosts replace themselves, as when their node
 is draining (entities/host/relocator.py). Earlier generations may still run while their entities pass to the new hosts.
 

@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
+from raft_actors.kv.durable_actors.commit.outgoing import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.messages import sending
 from raft_actors.kv.durable_actors.process import probing

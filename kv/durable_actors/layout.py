@@ -1,15 +1,15 @@
-"""Defines the keys under which a durable actor is stored, and the encoding of their values.
+"""Defines the keys under which a durable actor is stored, and encodes its manifest and its notes.
 
 For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#durable-actors has the exact formats.
 
     .durable/
-      actors/jobs/counter       the *manifest*: the state's class and version, and the names of its two generations
-      heads/jobs/counter        the *head*: names the one process (*instance*) that may write the state
+      actors/jobs/counter       the *manifest*: the state's class and version, and the names of its two subtrees
+      heads/jobs/counter        the *head*: names the one process (*instance*) that may write the state (head.py)
       data/jobs%2Fcounter/
         notes                   the actor's warnings, for the command line
-        guard                   exists while a copy writes new generations (admin/copying.py)
+        guard                   exists while a copy writes new subtrees (admin/copying.py)
         deleted/...             for ten minutes after an entity's deletion, the ids of its calls (entities/deletion.py)
-        5f0c1d2e3a4b/           the attributes' generation
+        5f0c1d2e3a4b/           the attributes' subtree
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`
           t/...                   the entries of each `kv.Table`, and the items of each `kv.List`
@@ -17,20 +17,19 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
           c/...                   the chunks of values above 64 KiB
           b/...                   for an entity: several of the paths above, compressed (commit/bundles.py)
           staged/...              a change that is too large for one commit (commit/staging.py)
-        9b8a7c6d5e4f/           the records' generation
-          000000000000002a        a *record*: the ids of some recent calls, and how each call has ended
-          r/2a-0-0                a piece of a result that is too large to be part of its record
+        9b8a7c6d5e4f/           the records' subtree
+          000000000000002a        a *record*: the ids of some recent calls, and how each has ended (records.py)
+          r/2a-0-0                a chunk of a result that is too large to be part of its record
           r/large/...             the hashes of the ids of calls that Ray may repeat much later
           reserve                 the hashes of the ids of calls for which a full store took no record
       mail/jobs%2Fcounter/      the messages of `kv.send` for this actor (messages/stored.py)
 
-A *generation* is a key prefix with a random name, and is unrelated to the archive's generations. A state that is
-created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
-state. A *path* is the part of a key after its generation, such as "a/count".
+A *subtree* is all keys under one prefix with a random name. A state that is
+created after a deletion gets new subtrees, so leftover keys of the old state are never read as part of the new
+state. A *path* is the part of a key after its subtree, such as "a/count".
 
 An *actor's key*, here "jobs/counter", names the whole state, and is no key of the store. A *copy* is the operation that
-writes a whole state from outside the actor. A *full store* has reached its quota, but still accepts a write that needs
-no further space. That is why some values here take care not to grow.
+writes a whole state from outside the actor.
 
 Releases only add to these formats: a reader ignores what it does not know, and rejects a manifest with a higher format
 number.
@@ -40,17 +39,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
-import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 from urllib.parse import quote, unquote
 
-from raft_actors._version import __version__
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.protocol.encoded import Versioned
 
 FORMAT: Final = 5
 """The format number that this release writes into the manifest of a state without bundles."""
@@ -71,36 +66,17 @@ KEYS_AT_ONCE: Final = 2000
 """The most keys in one page of a scan, and in one commit of a staged change or of a clean-up."""
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
-NO_RAY_ACTOR: Final = "e" * 32
-"""The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""
-_TIME_DIGITS: Final = 8
-_BEFORE_TIME: Final = NO_RAY_ACTOR[:-_TIME_DIGITS]
-"""An entity's head needs no actor id, so `ActorHead.changed_s` may use that space: the id is then these 24 letters "e",
-followed by the time in 8 hex digits."""
-_NO_ACTOR: Final = "-" * 32
+BLANK_ACTOR_ID: Final = "-" * 32
 """Releases 1.x padded the manifest's list of replaced actors with this."""
-MARKED: Final = " h"
-"""The suffix of the head's value while a deletion or a copy is at work. Starts wait until this mark is gone
-(commit/outside.py)."""
-RELEASED: Final = " o"
-"""The suffix of a head's value that a copy has written, and for which no start has to wait. The suffix makes the value
-differ from all that the running instance has written, so the instance notices the copy."""
-SERIALS: Final = 2**32
-"""The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
-RELEASE_TAG: Final = f"v{zlib.crc32(__version__.encode()) % 16**3:03x}"
-"""The first four characters of each instance id, which show whether this release has written a head. So
-admin/listing.py can find the actors that still run another release. The ids of releases 1.x have only hex digits, so
-they never begin with "v". The tag is part of the id because a separate word would make the head longer, and an actor
-could then not start in a full store after an upgrade."""
 
 DELETE_IF_UNUSED: Final = "once no actor uses the state, remove it with kv.delete_durable"
 """The words that every error or warning uses to advise deleting a state. They include the condition because an actor
 whose state is deleted while it runs starts over, without an error."""
 
 DELETED: Final = "deleted/"
-"""The part of a state's data that belongs to no generation, and outlasts deletions and copies until it expires."""
+"""The part of a state's data that belongs to no subtree, and outlasts deletions and copies until it expires."""
 
-# The paths of the attributes' generation:
+# The paths of the attributes' subtree:
 INDEX: Final = "index"
 ATTRIBUTES: Final = "a/"
 ALIASES: Final = "__table_aliases__"
@@ -114,7 +90,7 @@ CONTAINERS: Final = "d/"
 """The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""
 CHUNKS: Final = "c/"
 BUNDLES: Final = "b/"
-# The paths of the records' generation, apart from the records themselves:
+# The paths of the records' subtree, apart from the records themselves:
 RESULTS: Final = "r/"
 LARGE_CALLS: Final = RESULTS + "large/"
 """The prefix of the pages of hashes that commit/large_calls.py writes. The prefix is under `RESULTS` because release
@@ -132,7 +108,7 @@ class ActorKeys:
         self.manifest: Final = MANIFESTS + key
         self.head: Final = HEADS + key
         self.data: Final = data_prefix(key) + "/"
-        """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
+        """The prefix of all subtrees. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
         self.notes: Final = self.data + "notes"
         self.guard: Final = self.data + "guard"
         self.deleted: Final = self.data + DELETED
@@ -142,8 +118,8 @@ class ActorKeys:
         """The prefix of the messages that the actor has sent to itself. They are part of its state."""
         self.others_messages: Final = self.messages + "o/"
 
-    def prefix(self, generation: str) -> str:
-        return f"{self.data}{generation}/"
+    def prefix(self, subtree: str) -> str:
+        return f"{self.data}{subtree}/"
 
 
 def _quoted(key: str) -> str:
@@ -157,7 +133,7 @@ def unquoted(quoted_key: str) -> str:
 
 
 def data_prefix(key_prefix: str) -> str:
-    """Returns the prefix of the generations of all actors whose keys begin with `key_prefix`."""
+    """Returns the prefix of the subtrees of all actors whose keys begin with `key_prefix`."""
     return DATA + _quoted(key_prefix)
 
 
@@ -188,81 +164,8 @@ def attribute_of(path: str, holders: Mapping[str, str]) -> str:
     return path.removeprefix(ATTRIBUTES)
 
 
-def new_generation() -> str:
+def random_name() -> str:
     return os.urandom(6).hex()
-
-
-def new_instance_id() -> str:
-    """Returns 16 characters, with 72 random bits."""
-    return RELEASE_TAG + secrets.token_urlsafe(9)
-
-
-class ActorHead(NamedTuple):
-    """The value of the head key (commit/owner.py). Its size is constant, so that even a full store accepts a write of
-    the head alone."""
-
-    instance: str
-    """The random id of the process that may write the state."""
-    actor: str
-    """The id of that process's Ray actor."""
-    began: int
-    """The version that the head key got when this instance first wrote it. A higher version means a later instance.
-    That first write cannot know its own version, so it stores 0, and `decode` fills in the key's version."""
-    serial: int
-    """Counts the instance's writes of the head, modulo `SERIALS`."""
-    committed_s: int = 0
-    """The time of the last commit, in seconds since 1970; 0: unknown. Records that expire depend on this time, as in
-    entities/host/expiring_calls.py."""
-    changed_s: int = 0
-    """The time of the last commit that `Entities.prune` counts as a change. Only a head with `NO_RAY_ACTOR` stores this
-    time. For any other head, `decode` returns `committed_s` here."""
-
-    @property
-    def is_of_this_release(self) -> bool:
-        return self.instance.startswith(RELEASE_TAG)
-
-    def encode(self) -> str:
-        """Returns four words. The last word holds both `committed_s` and `serial`."""
-        actor = self.actor
-        if actor == NO_RAY_ACTOR and self.changed_s != self.committed_s:
-            actor = f"{_BEFORE_TIME}{self.changed_s % SERIALS:08x}"
-        return f"{self.instance} {actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"
-
-    @staticmethod
-    def decode(found: Versioned[Any]) -> ActorHead:
-        """Raises `ValueUnreadable`."""
-        try:
-            instance, actor, began, last_word, *_ = found.value.split(" ")
-            committed_s, serial = divmod(int(last_word, 16), SERIALS)
-            changed_s = committed_s
-            if actor != NO_RAY_ACTOR and actor.startswith(_BEFORE_TIME):
-                changed_s = int(actor[-_TIME_DIGITS:], 16)
-                actor = NO_RAY_ACTOR
-            return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s, changed_s)
-        except (AttributeError, TypeError, ValueError):
-            raise damaged("head") from None
-
-
-def head_from_outside(found: Versioned[Any], ending: str, now_s: int) -> str:
-    """Returns the value that a deletion or a copy writes to the head. The value names the same instance as `found`, but
-    has a suffix that no instance writes: `ending`, which is `MARKED` or `RELEASED`.
-
-    `began` loses its leading zeros to make space for the suffix, so that even a full store accepts the value. If
-    `found` is damaged, the state must still be deletable, so the new value names no instance."""
-    try:
-        head = ActorHead.decode(found)
-    except ValueUnreadable:
-        head = ActorHead(instance="-", actor=_NO_ACTOR, began=1, serial=0)
-    return f"{head.instance} {head.actor} {head.began:x} {now_s % SERIALS:08x}{head.serial:08x}{ending}"
-
-
-def is_from_outside(head: Versioned[Any]) -> bool:
-    """Whether a deletion or a copy has written this head: `head_from_outside` adds a fifth word to the usual four."""
-    return bool(head.value.count(" ") > 3)
-
-
-def is_marked(head: Versioned[Any] | None) -> bool:
-    return head is not None and isinstance(head.value, str) and head.value.endswith(MARKED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,10 +174,10 @@ class ActorManifest:
 
     class_name: str
     version: int
-    fields_generation: str
-    """The attributes' generation."""
-    records_generation: str
-    """The records' generation."""
+    attributes_subtree: str
+    """The name of the subtree with the attributes. Stored as "fields_generation"."""
+    records_subtree: str
+    """The name of the subtree with the records of calls. Stored as "records_generation"."""
     initial: dict[str, str] = field(default_factory=dict)
     """The attributes that `__init__` has created, each with the fingerprint (a hash) of its first value. A later start
     compares them, to notice that `__init__` has changed (start/versions.py)."""
@@ -298,8 +201,8 @@ class ActorManifest:
         value: dict[str, object] = {
             "class": self.class_name,
             "version": self.version,
-            "fields_generation": self.fields_generation,
-            "records_generation": self.records_generation,
+            "fields_generation": self.attributes_subtree,
+            "records_generation": self.records_subtree,
             "replaced": self.replaced,
             "format": self.format,
             "initial": self.initial,
@@ -333,16 +236,16 @@ class ActorManifest:
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),
-                "fields_generation": str(fields_generation),
-                "records_generation": str(records_generation),
+                "fields_generation": str(attributes_subtree),
+                "records_generation": str(records_subtree),
             }:
                 return ActorManifest(
                     class_name=class_name,
                     version=version,
-                    fields_generation=fields_generation,
-                    records_generation=records_generation,
+                    attributes_subtree=attributes_subtree,
+                    records_subtree=records_subtree,
                     initial=initial,
-                    replaced=tuple(actor_id for actor_id in value.get("replaced", ()) if actor_id != _NO_ACTOR),
+                    replaced=tuple(actor_id for actor_id in value.get("replaced", ()) if actor_id != BLANK_ACTOR_ID),
                     cluster=value.get("cluster"),
                     deployment=value.get("deployment"),
                     job=value.get("job"),
@@ -351,95 +254,6 @@ class ActorManifest:
                 )
             case _:
                 raise damaged("manifest")
-
-
-@dataclass(slots=True, eq=False)
-class RecordedEnding:
-    """How one call has ended, as the actor remembers it in order to answer a repeat of the call."""
-
-    kind: Literal["returned", "raised", "partial"]
-    """"partial": the call had not ended yet, but some of its changes were saved."""
-    data: bytes | None = None
-    """The encoded result or exception. None: it could not be encoded, or is no longer kept."""
-    once_fingerprint: str | None = None
-    """The fingerprint of the arguments of a `once` call. None: the call is identified by Ray's task id."""
-    paths: tuple[str, ...] = ()
-    """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
-    task_id: str | None = None
-    """Ray's id of an entity's `once` call. A deletion of the entity forgets the `once` id, but keeps this task id, so
-    that Ray's retry of the call is still recognised."""
-    was_raised: bool = False
-    """Whether this process has raised the exception to the caller. Only then can a repeat of the call count as a retry
-    by Ray's `retry_exceptions`, which has to run again (calls/decision.py). This is not stored."""
-    is_stream: bool = False
-    """Whether this is the ending of a generator's call, whose items may be large. This is not stored."""
-    is_resumable: bool = False
-    """Whether this is the partial ending of a call of a `kv.resumable` method. This is not stored."""
-
-    def encode(self) -> bytes | list[object]:
-        """Returns one of two shapes:
-
-        - the usual call, with a small result and without `kv.once`: only the result's bytes
-        - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments], to which
-          a `task_id` is added
-        """
-        if self.kind == "returned" and self.data is not None and self.once_fingerprint is None and not self.paths:
-            return self.data
-        fields: list[object] = [self.kind, self.paths or self.data, self.once_fingerprint]
-        if self.task_id:
-            fields.append(self.task_id)
-        return fields
-
-    @staticmethod
-    def decode(value: Any, pieces: Mapping[str, Any]) -> RecordedEnding:
-        """Reverses `encode`. `pieces`: the records' generation, by path. If a piece is gone, `data` is None."""
-        match value:
-            case bytes():
-                return RecordedEnding("returned", value)
-            case [kind, data_or_paths, fingerprint, *rest]:
-                ending = RecordedEnding(kind, once_fingerprint=fingerprint)
-                if rest and isinstance(rest[0], str):
-                    ending.task_id = rest[0]
-                if isinstance(data_or_paths, bytes):
-                    ending.data = data_or_paths
-                elif isinstance(data_or_paths, tuple) and all(path in pieces for path in data_or_paths):
-                    ending.paths = data_or_paths
-                    ending.data = b"".join(pieces[path] for path in ending.paths)
-                return ending
-            case _:
-                raise damaged("records")
-
-
-class CallsRecord(NamedTuple):
-    """The ids and endings of calls that were committed together."""
-
-    number: int
-    """Counts the actor's records. It is the last part of the key."""
-    age_ms: int
-    """The actor's *age* at the commit: for how long its processes had run in all (commit/remembered_calls.py)."""
-    start_ms: int
-    """The actor's age when the instance that made the commit loaded the state. This tells the records of different
-    instances apart, for `keep_after_start_s`."""
-    endings: dict[str, RecordedEnding]
-
-    @property
-    def name(self) -> str:
-        return f"{self.number:016x}"
-
-    def encode(self) -> list[Any]:
-        return [self.age_ms, self.start_ms, {call_id: ending.encode() for call_id, ending in self.endings.items()}]
-
-    @staticmethod
-    def decode(name: str, values: Mapping[str, Any]) -> CallsRecord:
-        """`values`: the records' generation, by path. Raises `ValueUnreadable`."""
-        with contextlib.suppress(ValueError):
-            match values[name]:
-                case [int(age_ms), int(start_ms), dict(stored), *_]:
-                    endings = {call_id: RecordedEnding.decode(ending, values) for call_id, ending in stored.items()}
-                    return CallsRecord(int(name, 16), age_ms, start_ms, endings)
-                case _:
-                    pass
-        raise damaged("records")
 
 
 class LoggedWarning(NamedTuple):

@@ -4,18 +4,18 @@ For example, an operator copies "jobs/counter" from a restored backup over the s
 must see either its old state or the whole copy, although a large copy takes many commits.
 
 A state is stored under two key prefixes, one for its attributes and one for the records of its calls. Each prefix is
-called a generation, and the state's manifest names both (layout.py). A copy reads the source as it was at one moment,
+called a subtree, and the state's manifest names both (layout.py). A copy reads the source as it was at one moment,
 and then takes these steps on the target:
 
 1. Write the guard key, which says that a copy is under way, and remove what an earlier copy has left.
-2. Write the source's keys under two new generations, in several commits. The target's actor keeps running on the old
-   generations.
+2. Write the source's keys under two new subtrees, in several commits. The target's actor keeps running on the old
+   subtrees.
 3. Write a mark into the head key, which stops the actor's commits. Wait for the end of the actor's lease, the short
    time in which the actor may answer reads without asking the store (commit/outside.py). Then make the
-   switch: one commit writes a manifest that names the new generations, rewrites the head key as released, and replaces
+   switch: one commit writes a manifest that names the new subtrees, rewrites the head key as released, and replaces
    the messages that the target has sent to itself by the source's. The copy has now taken effect. A running actor's
    next comparison of the head key fails, and so the actor loads the copy.
-4. Remove the old generations, and the guard key.
+4. Remove the old subtrees, and the guard key.
 
 A start or a deletion of the target removes all keys that the manifest does not name, including those of an unfinished
 copy. But it then removes the guard key too. Every commit of the copy after the first compares the guard key and the
@@ -35,21 +35,18 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.reading import read_manifest
-from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.head import RELEASED, ActorHead, head_from_outside, is_marked
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
     LARGE_CALLS,
-    RELEASED,
     RESULTS,
     UNNAMED,
-    ActorHead,
     ActorKeys,
     ActorManifest,
     Changes,
-    head_from_outside,
-    is_marked,
-    new_generation,
+    random_name,
 )
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.durable_actors.store import (
@@ -126,7 +123,7 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
 class _SourceState(NamedTuple):
     manifest: ActorManifest
     stored: Changes
-    """The stored values, by "generation/path"."""
+    """The stored values, by "subtree/path"."""
     messages: Changes
     """The source's messages to itself, by path and in the order of their commits."""
 
@@ -175,7 +172,7 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
     Raises `NotFound` if the source was deleted or replaced meanwhile, because the copy would then lack results that had
     not expired."""
     keys = ActorKeys(source)
-    records = f"{manifest.records_generation}/"
+    records = f"{manifest.records_subtree}/"
     record_keys = [keys.data + path for path in stored if path.startswith(records)]
     left_ms = _expiries_ms(store, keys.data + records, record_keys)
     if _is_deleted_or_replaced(store, source, manifest):
@@ -203,7 +200,7 @@ def _is_deleted_or_replaced(store: Client, key: str, manifest: ActorManifest) ->
         if head is None or is_marked(head):
             return True
     present = read_manifest(store, keys)
-    return present is None or present.records_generation != manifest.records_generation
+    return present is None or present.records_subtree != manifest.records_subtree
 
 
 def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
@@ -246,7 +243,7 @@ class _Copy(OutsideWriter):
             )
 
     def begin(self) -> None:
-        """Step 1. If the target has no manifest, its actor's first start may be writing generations that no manifest
+        """Step 1. If the target has no manifest, its actor's first start may be writing subtrees that no manifest
         names yet, which `_remove_unused` would remove. So this commit then also rewrites the head key, which makes the
         later commits of that start fail."""
         changes: Changes = {self.keys.guard: True}
@@ -258,15 +255,13 @@ class _Copy(OutsideWriter):
 
     def complete(self, stored: Changes, messages: Changes) -> None:
         """Steps 2 and 3, with the results of `_read_source`."""
-        new = replace(
-            self._source, fields_generation=new_generation(), records_generation=new_generation(), replaced=()
-        )
+        new = replace(self._source, attributes_subtree=random_name(), records_subtree=random_name(), replaced=())
         old = self._stored
         if old is not None:
             # The target keeps its list of replaced actors, its cluster and its job, which say who may load it.
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
-        for step in in_steps(self._under_new_keys(stored, new)):
-            self.commit(step)
+        for batch in in_batches(self._under_new_keys(stored, new)):
+            self.commit(batch)
         if self._timing.wait_s:  # entities and in-memory stores have no leases to wait for
             self.mark()
         self._switch(new, messages)
@@ -274,14 +269,14 @@ class _Copy(OutsideWriter):
 
     def _under_new_keys(self, stored: Changes, new: ActorManifest) -> Iterator[tuple[str, object]]:
         """Yields each of the source's values, with the key that it gets in the target."""
-        new_generations = {
-            self._source.fields_generation: new.fields_generation,
-            self._source.records_generation: new.records_generation,
+        new_subtrees = {
+            self._source.attributes_subtree: new.attributes_subtree,
+            self._source.records_subtree: new.records_subtree,
         }
         for name, value in stored.items():
-            generation, _, path = name.partition("/")
-            if generation in new_generations:
-                yield self.keys.prefix(new_generations[generation]) + path, value
+            subtree, _, path = name.partition("/")
+            if subtree in new_subtrees:
+                yield self.keys.prefix(new_subtrees[subtree]) + path, value
 
     def clean_up(self) -> None:
         """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
@@ -323,13 +318,13 @@ class _Copy(OutsideWriter):
         return {self.keys.head: head_from_outside(self.head, RELEASED, time_of_day_s(self._store))}
 
     def _remove_unused(self) -> None:
-        """Removes the generations that the manifest does not name."""
+        """Removes the subtrees that the manifest does not name."""
         keys = self.keys
         manifest = self._stored
         kept: tuple[str, ...] = (keys.guard, keys.notes, keys.deleted)
         if manifest is not None:
-            kept += (keys.prefix(manifest.fields_generation), keys.prefix(manifest.records_generation))
+            kept += (keys.prefix(manifest.attributes_subtree), keys.prefix(manifest.records_subtree))
         stored = self._store.scan_iter(keys.data, limit=KEYS_AT_ONCE)
         removals = ((key, MISSING) for key, _ in stored if not key.startswith(kept))
-        for step in in_steps(removals):
-            self.commit(step)
+        for batch in in_batches(removals):
+            self.commit(batch)

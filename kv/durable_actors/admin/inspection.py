@@ -2,7 +2,7 @@
 
 The read works on the store's keys (layout.py), and needs neither the actor nor its class.
 
-A state's attributes are stored under a key prefix, which is called a generation. The state's manifest names that
+A state's attributes are stored under a key prefix, which is called a subtree. The state's manifest names that
 prefix. A read fetches all keys of the prefix as they were at one moment, and starts over if the manifest has changed
 meanwhile.
 """
@@ -15,7 +15,7 @@ from typing import Any
 from raft_actors.errors import NotFound
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
-from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_generation, read_manifest
+from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_manifest, read_subtree
 from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.lists import inner_table
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
@@ -89,7 +89,7 @@ def read_state(store: Client, key: str, *, with_records: bool = False) -> StateA
     Raises `NotFound`."""
     keys = ActorKeys(checked_key(key))
     while (manifest := read_manifest(store, keys)) is not None:
-        state = read_generation(store, keys, manifest, with_records=with_records)
+        state = read_subtree(store, keys, manifest, with_records=with_records)
         if state is not None:
             return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")

@@ -40,12 +40,12 @@ from raft_actors.kv.durable_actors.collection_keys import (
     status_prefix,
 )
 from raft_actors.kv.durable_actors.commit.bundles import ATTRIBUTES_BUNDLE, open_bundles
+from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import (
     ENTITIES,
     INDEX,
     KEYS_AT_ONCE,
     MANIFESTS,
-    ActorHead,
     ActorKeys,
     ActorManifest,
     ActorNotes,
@@ -254,7 +254,7 @@ def _describe(
     index_keys = []
     quota_prefixes = []
     for actor, manifest in zip(actors, manifests, strict=True):
-        prefix = actor.keys.prefix(manifest.fields_generation)
+        prefix = actor.keys.prefix(manifest.attributes_subtree)
         prefixes.append(prefix)
         index_keys += [prefix + name for name in _INDEX_KEYS]
         quota_prefixes += [actor.keys.data, actor.keys.messages]

@@ -26,7 +26,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
-from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage
 from raft_actors.kv.errors import Conflict
@@ -64,8 +64,8 @@ class StateRemoval:
         self._log_lost(removed)
         if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
-        for step in self._removals(name for name in self._received if name not in self.first):
-            removal = self._store.commit(compare=if_absent, then=step | {keys.guard: MISSING})
+        for batch in self._removals(name for name in self._received if name not in self.first):
+            removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING})
             if not removal.held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
             self._log_lost(removal.versions)
@@ -80,7 +80,7 @@ class StateRemoval:
         scans = (self._store.scan_iter(prefix, limit=KEYS_AT_ONCE) for prefix in prefixes)
         # The keys under `deleted` stay, because they reject the retries of a deleted entity's calls.
         own = (name for name, _ in chain.from_iterable(scans) if not name.startswith(self._keys.deleted))
-        return in_steps((name, MISSING) for name in chain(received, own))
+        return in_batches((name, MISSING) for name in chain(received, own))
 
     def _log_lost(self, removed: Mapping[str, int]) -> None:
         """Logs the messages of other senders that a commit has removed. Omits the arguments, which may be secret."""

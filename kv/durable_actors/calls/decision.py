@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding

@@ -11,7 +11,7 @@ from collections.abc import Awaitable
 from typing import Final
 
 from raft_actors.kv.durable_actors.calls.decision import RecordLoss
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall

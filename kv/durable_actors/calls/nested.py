@@ -22,9 +22,9 @@ from typing import Any
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.progress import commit_block
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
@@ -118,7 +118,7 @@ async def _run_once(
         has_changed(live)  # a dirty check, so that the next one shows only this method's changes
         # `unsent` collects the next checkpoint. No dirty check shows its queue items and records, so count them.
         unsent = live.unsent
-        count_before = len(unsent.items) + len(unsent.endings)
+        count_before = len(unsent.outgoing) + len(unsent.endings)
 
         scope = live.scheduler.scope
         ended = asyncio.Event()
@@ -132,7 +132,7 @@ async def _run_once(
 
         # A method that has raised gets no record, and so may run again, unless it has changed, enqueued or recorded
         # something.
-        if ending.failure is None or has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
+        if ending.failure is None or has_changed(live) or len(unsent.outgoing) + len(unsent.endings) > count_before:
             live.record(call_id, ending.record(live.codec, fingerprint))
         return ending
 

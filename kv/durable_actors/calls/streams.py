@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.progress import letting_others_run
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
@@ -115,7 +115,7 @@ class StreamBody:
         needs_record = call.id is not None and not self._items.has_sent and not self._method.may_run_again_after_items
         if needs_record:
             self._items.is_recorded = True
-            live.record_part(call)
+            live.add_partial_record(call)
         live.find_changes(call)
         if needs_record and not call.has_changed:
             call.is_recorded_unchanged = True

@@ -2,6 +2,7 @@
 
 A *checkpoint* is all that must be committed before a call may answer. An *instance* is one process of the actor.
 
+- checkpoint.py: what a checkpoint holds. outgoing.py: its messages and queue items.
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
 - committer.py: the queue of checkpoints, and their commits. gathering.py: delays a commit so that more calls share it.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.

@@ -98,7 +98,7 @@ class _Bundle(NamedTuple):
 
 
 def open_bundles(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values by path. `stored`: the keys of the attributes' generation, without its prefix. Raises
+    """Returns the values by path. `stored`: the keys of the attributes' subtree, without its prefix. Raises
     `ValueUnreadable`."""
     values, _ = _open(stored)
     return values
@@ -239,7 +239,7 @@ class AttributesUpdate:
 
     def writes(self, keys: ActorKeys, manifest: ActorManifest) -> Changes:
         """Returns the writes by key. `manifest`: the state's manifest as of this commit, apart from its format."""
-        prefix = keys.prefix(manifest.fields_generation)
+        prefix = keys.prefix(manifest.attributes_subtree)
         writes = {prefix + path: value for path, value in self.own_keys.items()}
         for name, bundle in self.bundles.items():
             writes[prefix + name] = MISSING if bundle is None else bundle.data

@@ -36,15 +36,16 @@ from typing import Final
 
 from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.durable_actors.commit.bundles import AttributesUpdate, Bundles
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.outgoing_growth import outgoing_growth_bytes
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, DirtyCheckCost, stored_bytes
-from raft_actors.kv.durable_actors.process.advice import log_error
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.layout import ActorManifest, Changes
+from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, stored_bytes
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_s
@@ -56,80 +57,6 @@ SMALL_BYTES_MAX: Final = 64 * 1024
 SMALL_KEYS_MAX: Final = 1000
 SMALL_BUNDLES_MAX: Final = 8
 """A larger commit is not sent by a `CommitGroup`."""
-
-
-@dataclass(slots=True, eq=False)
-class StateCheckpoint:
-    """All that has changed since the last checkpoint. It may hold parts of calls that are still open."""
-
-    changes: Changes = field(default_factory=dict)
-    """The new stored values of the attributes, by path: the key without its prefix, such as "a/count" (layout.py)."""
-    growth_bytes: int = 0
-    """How much larger the changes make the attributes; negative for smaller."""
-    items: list[Outgoing] = field(default_factory=list)
-    """The items from `kv.enqueue`, and the changes of keys outside the state, such as the messages of `kv.send`."""
-    endings: dict[str, RecordedEnding] = field(default_factory=dict)
-    """The endings to record, by the call's id."""
-    authors: set[ActorCall] = field(default_factory=set)
-    """The calls whose changes, items or endings this checkpoint holds."""
-    call: ActorCall | None = None
-    """The call that waits for this checkpoint. Set when the checkpoint joins the queue."""
-    is_committed: bool | None = None
-    """True: committed. False: dropped without a known commit. None: not decided yet."""
-    decided: Latch = field(default_factory=Latch)
-    """Opens when the checkpoint has left the queue."""
-    answered_s: float | None = None
-    """When the first of its calls was answered before the commit, as with write-behind, by the monotonic clock."""
-    number: int = 0
-    """Counts the checkpoints of this process. A recorded run uses the number to match a call with its commit."""
-    cost: DirtyCheckCost | None = None
-    """In a recorded run: the time and the bytes of this checkpoint's dirty checks."""
-    delete_state: Callable[[list[Outgoing], dict[str, RecordedEnding]], None] | None = None
-    """Set in the last checkpoint of an object that deletes its state. The function replaces the usual write: it gets
-    the commit's items and endings, and raises like `CurrentInstance.write`."""
-
-    @property
-    def writes(self) -> bool:
-        return bool(self.changes or self.items or self.endings or self.delete_state)
-
-    @property
-    def counts_as_change(self) -> bool:
-        """Whether the checkpoint shows that the state is still in use (`ActorHead.changed_s`).
-
-        A changed attribute always counts. Otherwise timers do not count, and neither do *streams* (calls of generator
-        methods) that only read, because such work continues although the state is no longer used."""
-        if self.changes:
-            return True
-        for author in self.authors:
-            is_reading_stream = author.items is not None and not author.has_changed
-            if not author.is_timer and not is_reading_stream:
-                return True
-        return False
-
-    @property
-    def is_awaited_read(self) -> bool:
-        """Whether nothing is lost if this checkpoint is not committed: it writes nothing, and none of its calls has
-        been answered."""
-        return not self.writes and self.answered_s is None
-
-    def changes_key(self, key: str) -> bool:
-        return any(isinstance(item, KeyChange) and item.key == key for item in self.items)
-
-    def blame(self, failure: Exception) -> None:
-        """Gives the error to the calls that have caused it. If the only author is background work, such as a task that
-        has outlived its call, the call that waits for this checkpoint gets the error.
-
-        With write-behind, one dirty check may cover several calls (`sharing.has_happened`), and cannot tell which of
-        them has made the rejected change. Those calls get no error here. Each runs again with a dirty check of its own,
-        which shows the call that is at fault."""
-        calls = [author for author in self.authors if not author.is_background]
-        if len(calls) < len(self.authors):
-            log_error("the changes of a durable actor's background work were undone: %s", failure)
-        if not calls and self.call is not None:
-            calls = [self.call]
-        for call in calls:
-            if not call.sharing.has_happened:
-                call.failure = failure
 
 
 @dataclass(slots=True)
@@ -152,11 +79,11 @@ def _is_small(checkpoints: Sequence[StateCheckpoint]) -> bool:
     size_bytes = 0
     key_count = 0
     for checkpoint in checkpoints:
-        if checkpoint.delete_state or any(type(item) is not KeyChange for item in checkpoint.items):
+        if checkpoint.delete_state or any(type(item) is not KeyChange for item in checkpoint.outgoing):
             return False
-        key_count += len(checkpoint.changes) + len(checkpoint.items)
+        key_count += len(checkpoint.changes) + len(checkpoint.outgoing)
         size_bytes += stored_bytes(checkpoint.changes.values())
-        size_bytes += sum(abs(item.size_bytes) for item in checkpoint.items)
+        size_bytes += sum(abs(item.size_bytes) for item in checkpoint.outgoing)
         size_bytes += sum(len(ending.data or b"") for ending in checkpoint.endings.values())
     return size_bytes <= SMALL_BYTES_MAX and key_count <= SMALL_KEYS_MAX
 
@@ -199,8 +126,8 @@ class Committer:
         (remembered_calls.py)."""
         self._manifest = manifest
         self._bundles = bundles
-        self._records_prefix = current.keys.prefix(manifest.records_generation)
-        self._area = StagingArea(current.keys, manifest.fields_generation)
+        self._records_prefix = current.keys.prefix(manifest.records_subtree)
+        self._area = StagingArea(current.keys, manifest.attributes_subtree)
         self._thread = thread
         self._group = current.connection.group
         self._on_close: Callable[[], None] | None = on_close
@@ -234,13 +161,13 @@ class Committer:
         """Whether a commit is at risk of being rejected, which would also undo the calls that end now. If so,
         write-behind answers no call early.
 
-        The risk exists if the store was full at the last commit of records, or if a waiting checkpoint has `items`: the
-        queue that `kv.enqueue` adds to may be full."""
+        The risk exists if the store was full at the last commit of records, or if a waiting checkpoint has outgoing
+        writes: the queue that `kv.enqueue` adds to may be full."""
         if self._is_store_full:
             return True
         if not self._queue:
             return False
-        return any(checkpoint.items for checkpoint in self._queue.copy())
+        return any(checkpoint.outgoing for checkpoint in self._queue.copy())
 
     def unsaved_age_s(self) -> float:
         """Returns the seconds since the oldest answer that awaits its commit; 0 if there is none."""
@@ -494,18 +421,19 @@ class Committer:
         return [checkpoint.decided for checkpoint in checkpoints]
 
     def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
-        """Writes the checkpoints' changes, items and records atomically. Returns what that has done to the records."""
-        changes, items, endings = self._contents(checkpoints)
+        """Writes the checkpoints' changes, outgoing writes and records atomically. Returns what that has done to the
+        records."""
+        changes, outgoing, endings = self._contents(checkpoints)
         delete_state = checkpoints[-1].delete_state
         if delete_state is not None:
-            delete_state(items, endings)
+            delete_state(outgoing, endings)
             return RecordsUpdate()
         attributes = self._bundles.prepare(changes)
 
         def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
             began_s = time.monotonic()
             writes = self._writes(attributes, update)
-            write_atomically(self.current, self._area, writes, items, may_overdraw=may_overdraw)
+            write_atomically(self.current, self._area, writes, outgoing, may_overdraw=may_overdraw)
             self._bundles.apply(attributes)
             self._measure(checkpoints, update, began_s)
             return update
@@ -518,7 +446,7 @@ class Committer:
         except StoreFull:
             pickles_growth_bytes = sum(checkpoint.growth_bytes for checkpoint in checkpoints)
             growth_bytes = self._bundles.growth_bytes(attributes, pickles_growth_bytes)
-            growth_bytes += outgoing_growth_bytes(self.current.store, items)
+            growth_bytes += outgoing_growth_bytes(self.current.store, outgoing)
             if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
             update = self._remembered.prepare_for_full_store(endings, time.monotonic())
@@ -527,18 +455,19 @@ class Committer:
     def _contents(
         self, checkpoints: Sequence[StateCheckpoint]
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
-        """Returns the changes by path, the items and the endings of a commit that begins now, and notes its time."""
+        """Returns the changes by path, the outgoing writes and the endings of a commit that begins now, and notes its
+        time."""
         self.current.committed_s = time_of_day_s(self.current.store)
         if any(checkpoint.counts_as_change for checkpoint in checkpoints):
             self.current.changed_s = self.current.committed_s
         changes: Changes = {}
-        items: list[Outgoing] = []
+        outgoing: list[Outgoing] = []
         endings: dict[str, RecordedEnding] = {}
         for checkpoint in checkpoints:
             changes.update(checkpoint.changes)
-            items.extend(checkpoint.items)
+            outgoing.extend(checkpoint.outgoing)
             endings.update(checkpoint.endings)
-        return changes, items, endings
+        return changes, outgoing, endings
 
     def _writes(self, attributes: AttributesUpdate, update: RecordsUpdate) -> Changes:
         writes = attributes.writes(self.current.keys, self._manifest)
@@ -574,12 +503,12 @@ class Committer:
             if not any(checkpoint.writes for checkpoint in checkpoints):
                 head, encoded = self.current.prepare({}, ())
                 return SmallCommit(checkpoints, AttributesUpdate({}, {}), RecordsUpdate(), head, encoded)
-            changes, items, endings = self._contents(checkpoints)
+            changes, outgoing, endings = self._contents(checkpoints)
             if self._bundles.count_touched(changes) > SMALL_BUNDLES_MAX:  # the other objects would wait for zlib
                 return None
             attributes = self._bundles.prepare(changes)
             update = self._remembered.prepare(endings, time.monotonic())
-            head, encoded = self.current.prepare(self._writes(attributes, update), items)
+            head, encoded = self.current.prepare(self._writes(attributes, update), outgoing)
             return SmallCommit(checkpoints, attributes, update, head, encoded)
         return None
 

@@ -35,11 +35,14 @@ from functools import cached_property
 from typing import Any, Final
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
-from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.committer import Committer
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import DirtyCheckCost, warn_of_lost_measurement
 from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
@@ -113,7 +116,7 @@ class LiveObject:
         has started, so `discard` then cancels fewer tasks."""
         self.has_blocks_in_threads = False
         """Whether a thread of the actor has entered a `kv.atomic` block."""
-        self.made_again = resources.ResourceAttributes(cls.__name__, {})
+        self.resource_attributes = resources.ResourceAttributes(cls.__name__, {})
         """The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
         again."""
         self.kept_alive: list[Any] = []
@@ -161,8 +164,8 @@ class LiveObject:
         """Returns the attributes to save, by name, for a dirty check that begins now."""
         self._primitives.begin_dirty_check()
         attributes = saved_attributes(self.actor, self._settings.transient)
-        if self.made_again.names:
-            self.made_again.leave_out(attributes)
+        if self.resource_attributes.names:
+            self.resource_attributes.leave_out(attributes)
         return attributes
 
     def open(self, tracker: ChangeTracker, committer: Committer, deferred: Changes) -> None:
@@ -231,7 +234,7 @@ class LiveObject:
     def has_resources(self) -> bool:
         """Whether this discarded object has resources, such as threads, so that the object which replaces it must be
         built in a new process. The answer is cached, because finding it walks through all attributes."""
-        if self.made_again.names or any(thread.is_alive() for thread in self._threads.running):
+        if self.resource_attributes.names or any(thread.is_alive() for thread in self._threads.running):
             return True
         saved = all_attributes(self.actor)
         unsaved = [saved.pop(name, None) for name in self._settings.transient]
@@ -329,7 +332,7 @@ class LiveObject:
                 self._unscheduled.add(self.scheduler.background)
                 self._schedule_autosave()
         try:
-            changes = self.take_measured(self._tracker, authors)
+            changes = self.run_dirty_check(self._tracker, authors)
         except BaseException:
             self._unscheduled |= unscheduled_so_far
             raise
@@ -347,13 +350,13 @@ class LiveObject:
             self._save_ready_references()
         return bool(changes)
 
-    def take_measured(self, tracker: ChangeTracker, authors: set[ActorCall]) -> Changes:
+    def run_dirty_check(self, tracker: ChangeTracker, authors: set[ActorCall]) -> Changes:
         """The pickling and comparing of a dirty check, which a start uses too. Returns the changes, and adds their
         growth to the next checkpoint. If the run is recorded for analysis, charges the check's time and bytes to the
         authors."""
         began_s = time.perf_counter()
         attributes = self.attributes()
-        changes = tracker.dirty_check(self.made_again.tasks.with_cancellations(attributes), authors)
+        changes = tracker.dirty_check(self.resource_attributes.tasks.with_cancellations(attributes), authors)
         if changes:
             self._id_keys.note_change(self.actor, attributes)
         self.unsent.growth_bytes += tracker.growth_bytes
@@ -383,7 +386,7 @@ class LiveObject:
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._tracker.tables():
                 entries.note_ready_references()
-            changes = self.take_measured(self._tracker, self._unscheduled.copy())
+            changes = self.run_dirty_check(self._tracker, self._unscheduled.copy())
             if changes:
                 self.unsent.changes |= self._deferred_changes | changes
                 self._deferred_changes = {}
@@ -433,10 +436,10 @@ class LiveObject:
         record, so that no commit holds a part of a call without a record."""
         self.unsent.authors.add(author)
         if not author.has_changed:
-            self.record_part(author)
+            self.add_partial_record(author)
         author.has_changed = True
 
-    def record_part(self, call: ActorCall) -> None:
+    def add_partial_record(self, call: ActorCall) -> None:
         """Adds the partial record of an open call to the next checkpoint."""
         if call.id is not None:
             self.unsent.authors.add(call)
@@ -484,7 +487,7 @@ class LiveObject:
     def enqueue(self, item: Outgoing) -> None:
         """Adds a write outside the state, such as a queue item or a message, as a change of the running call."""
         self._note_own_change()
-        self.unsent.items.append(item)
+        self.unsent.outgoing.append(item)
         self.on_outgoing(item)
 
     def is_outgoing_error(self, failure: BaseException | None) -> bool:

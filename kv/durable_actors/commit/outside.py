@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raft_actors.errors import Timeout
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
-from raft_actors.kv.durable_actors.layout import MARKED, ActorKeys, head_from_outside, is_marked
+from raft_actors.kv.durable_actors.head import MARKED, head_from_outside, is_marked
+from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.store import (
     add_changes,
     add_conditions,

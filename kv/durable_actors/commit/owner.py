@@ -44,25 +44,24 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn
 
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.lease import timing_of
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing, OutgoingItem
 from raft_actors.kv.durable_actors.commit.outside import HeadReader
 from raft_actors.kv.durable_actors.errors import ActorReplaced, KeyChanged
-from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys, new_instance_id
+from raft_actors.kv.durable_actors.head import SERIALS, ActorHead, new_instance_id
+from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import EncodedCommit, add_changes, add_conditions, allow_overdraft, scope_of
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
 from raft_actors.retry import Backoff
-
-if TYPE_CHECKING:
-    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -78,38 +77,6 @@ class HeadChanged(Exception):
     def __init__(self, *, is_in_doubt: bool = False) -> None:
         self.is_in_doubt = is_in_doubt
         """Whether the failed write may have been applied nevertheless, before the head changed."""
-
-
-class OutgoingItem(NamedTuple):
-    """An item that is enqueued with a commit."""
-
-    queue: str | Queue | AsyncQueue
-    value: Encoded
-    key: str | None
-    delay_s: float
-
-    @property
-    def size_bytes(self) -> int:
-        return len(self.value.data)
-
-
-class KeyChange(NamedTuple):
-    """A key outside the state that is written or removed with a commit."""
-
-    key: str
-    value: Any
-    """`MISSING` removes the key."""
-    size_bytes: int
-    """By how much the change grows the store, as far as that is known; negative if it frees space."""
-    if_version: int | None = None
-    """The version that the key must have at the commit; None: any."""
-    may_replace: bool = False
-    """Whether the key may have a stored value that `size_bytes` ignores, as a named timer may (outgoing_growth.py)."""
-
-
-Outgoing: TypeAlias = OutgoingItem | KeyChange
-"""What a commit writes outside the actor's own state. If a large change needs several commits, these writes are part of
-the one commit at which the change takes effect (staging.py)."""
 
 
 class OutageWait:

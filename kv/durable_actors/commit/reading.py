@@ -28,16 +28,16 @@ class StateAtWrite(NamedTuple):
     """The number of the store's last write at that moment."""
 
 
-def read_generation(
+def read_subtree(
     store: Client, keys: ActorKeys, manifest: ActorManifest, *, with_records: bool = False
 ) -> StateAtWrite | None:
     """Returns the keys of the attributes, all from one moment, even while the actor writes. Returns None if the stored
     manifest no longer equals `manifest`, because the prefix that was read may then be the wrong one.
 
-    The attributes and the call records each have a key prefix with a random name, a *generation* (layout.py). The
-    returned keys lack the prefix, as in "a/count". `with_records`: returns all generations instead, and each key begins
-    with its generation, as in "5f0c1d2e3a4b/a/count"."""
-    prefix = keys.data if with_records else keys.prefix(manifest.fields_generation)
+    The attributes and the call records each have a key prefix with a random name, a *subtree* (layout.py). The
+    returned keys lack the prefix, as in "a/count". `with_records`: returns all subtrees instead, and each key begins
+    with its subtree, as in "5f0c1d2e3a4b/a/count"."""
+    prefix = keys.data if with_records else keys.prefix(manifest.attributes_subtree)
     with read_at_one_moment(store, prefix) as read:
         stored = read.values()
         write_number = read.write_number
@@ -48,8 +48,8 @@ def read_generation(
 
 def committed_paths(keys: ActorKeys, manifest: ActorManifest, stored: dict[str, Any], prefix: str) -> dict[str, Any]:
     """Completes or drops a half-written change in `stored`, and returns the keys under the prefix, without it."""
-    for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
-        apply_changes(stored, step)
+    for batch in StagingArea(keys, manifest.attributes_subtree).remaining_batches(stored):
+        apply_changes(stored, batch)
     return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 

@@ -4,7 +4,7 @@ For example, the actor commits `add(1)` and crashes before it answers. Ray repea
 returns the call's *ending*: its result or exception. A call that was still open at a commit has a *partial* ending.
 `prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has succeeded.
 
-A call is remembered in up to three places, all under one key prefix, the records' *generation* (layout.py):
+A call is remembered in up to three places, all under one key prefix, the records' *subtree* (layout.py):
 
 - A *record* is a key with the endings of calls that were committed together, in the same commit as their changes. A
   result above 256 bytes has separate keys, so that it can be dropped before its record (`keep_bytes`).
@@ -34,7 +34,8 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, Changes
+from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.changes.chunks import split
 from raft_actors.kv.durable_actors.store import Expiring
@@ -64,7 +65,7 @@ class RecordsUpdate:
     """What one commit does to the records."""
 
     changes: Changes = field(default_factory=dict)
-    """The writes, by path: the key without the prefix of the records' generation."""
+    """The writes, by path: the key without the prefix of the records' subtree."""
     endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
     """The endings that the commit was asked to record, by the call's id."""
     added: list[CallsRecord] = field(default_factory=list)
@@ -147,7 +148,7 @@ class RememberedCalls:
     def __init__(
         self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float, committed_s: int | None, loaded_s: int
     ) -> None:
-        """`stored`: the records' generation, by path. `now_s`, here and in the other methods: the time by a monotonic
+        """`stored`: the records' subtree, by path. `now_s`, here and in the other methods: the time by a monotonic
         clock. `committed_s`: when the state was last committed, in seconds since 1970; None for a new state.
         `loaded_s`: the present time, in seconds since 1970. Raises `ValueUnreadable`."""
         inactive_s = 0
@@ -219,7 +220,7 @@ class RememberedCalls:
         return CallsRecord.decode(name, stored)
 
     def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
-        """Returns the path of a result's pieces, without their numbers."""
+        """Returns the path of a result's chunks, without their numbers."""
         return f"{RESULTS}{record.number:x}-{position}-"
 
     def _result_ttl_s(self) -> float:
@@ -321,12 +322,12 @@ class RememberedCalls:
                 continue
             free_bytes -= len(ending.data)
             stem = self._result_stem(record, position, call_id)
-            pieces = {f"{stem}{number}": piece for number, piece in enumerate(split(ending.data))}
-            record.endings[call_id] = replace(ending, paths=tuple(pieces))
+            chunks = {f"{stem}{number}": chunk for number, chunk in enumerate(split(ending.data))}
+            record.endings[call_id] = replace(ending, paths=tuple(chunks))
             # The result of a `once` call does not expire, because any later actor may be asked for it.
             is_once = ending.once_fingerprint is not None
-            for path, piece in pieces.items():
-                changes[path] = piece if is_once else Expiring(piece, ttl_s)
+            for path, chunk in chunks.items():
+                changes[path] = chunk if is_once else Expiring(chunk, ttl_s)
         return free_bytes
 
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:

@@ -14,7 +14,7 @@ that only reads the state does the same in its own memory (reading.py).
 
 Each of these commits requires that the *head* key still names this process as the state's writer (owner.py). If not,
 the commit raises `HeadChanged`, after which this process loads the state again. The *manifest* is the key that names
-the state's class and its key prefixes. Each such prefix is a *generation* (layout.py).
+the state's class and its key prefixes. Each such prefix is a *subtree* (layout.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait, Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, RESULTS, ActorKeys, Changes
 from raft_actors.kv.durable_actors.process import probing
 from raft_actors.kv.durable_actors.store import Expiring
@@ -33,8 +34,8 @@ from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING
 
-STEP_BYTES: Final = 2 * 1024 * 1024
-"""The size at which `in_steps` ends one commit, and begins the next."""
+BATCH_BYTES: Final = 2 * 1024 * 1024
+"""The size at which `in_batches` ends one commit, and begins the next."""
 COMMIT_KEYS_MAX: Final = CALL_KEYS_MAX - 100
 """The most keys and items in one commit, with a margin for the head and the marker."""
 LIST_KEYS_MAX: Final = 20_000
@@ -47,11 +48,11 @@ def is_staged(path: str) -> bool:
 
 
 class StagingArea:
-    """The keys under which the changes of one generation are staged."""
+    """The keys under which the changes of one subtree are staged."""
 
-    def __init__(self, keys: ActorKeys, generation: str) -> None:
+    def __init__(self, keys: ActorKeys, subtree: str) -> None:
         self._data = keys.data
-        self._prefix = keys.prefix(generation) + _STAGED
+        self._prefix = keys.prefix(subtree) + _STAGED
         self.marker: Final = self._prefix + "marker"
         self._values = self._prefix + "values/"
         self._lists = self._prefix + "removals/"
@@ -69,21 +70,21 @@ class StagingArea:
             staged[f"{self._lists}{start}"] = zlib.compress(json.dumps(names).encode())
         return staged
 
-    def remaining_steps(self, stored: Mapping[str, Any]) -> Iterator[Changes]:
+    def remaining_batches(self, stored: Mapping[str, Any]) -> Iterator[Changes]:
         """Yields the commits of step 3 if the marker is among the `stored` keys. Otherwise yields the commits that
         remove what an interrupted step 1 has left."""
         staged = {key: value for key, value in stored.items() if key.startswith(self._prefix)}
         if self.marker not in staged:
-            yield from in_steps((key, MISSING) for key in staged)
+            yield from in_batches((key, MISSING) for key in staged)
             return
         values = [(key, value) for key, value in staged.items() if key.startswith(self._values)]
-        for step in in_steps(values):
-            moved = {self._data + key.removeprefix(self._values): value for key, value in step.items()}
-            yield moved | dict.fromkeys(step, MISSING)
+        for batch in in_batches(values):
+            moved = {self._data + key.removeprefix(self._values): value for key, value in batch.items()}
+            yield moved | dict.fromkeys(batch, MISSING)
         list_keys = [key for key in staged if key.startswith(self._lists)]
         for key in list_keys:
             removals = json.loads(zlib.decompress(staged[key]))
-            yield from in_steps((self._data + name, MISSING) for name in removals)
+            yield from in_batches((self._data + name, MISSING) for name in removals)
         yield dict.fromkeys([self.marker, *list_keys], MISSING)
 
 
@@ -96,24 +97,23 @@ def apply_changes(stored: dict[str, Any], changes: Changes) -> None:
             stored[key] = value
 
 
-def in_steps(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
-    """Splits the changes into parts that each fit into a commit. In the names of this file, a `step` is one such part,
-    and not one of the three numbered steps."""
-    step: Changes = {}
+def in_batches(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
+    """Splits the changes into batches, each of which fits into one commit."""
+    batch: Changes = {}
     size_bytes = 0
     for key, value in changes:
-        step[key] = value
+        batch[key] = value
         size_bytes += len(key) + _size_bytes(value)
-        if len(step) >= KEYS_AT_ONCE or size_bytes >= STEP_BYTES:
-            yield step
-            step = {}
+        if len(batch) >= KEYS_AT_ONCE or size_bytes >= BATCH_BYTES:
+            yield batch
+            batch = {}
             size_bytes = 0
-    if step:
-        yield step
+    if batch:
+        yield batch
 
 
 def _size_bytes(value: object) -> int:
-    """An estimate, which is enough because `STEP_BYTES` is only a quarter of what a commit may hold."""
+    """An estimate, which is enough because `BATCH_BYTES` is only a quarter of what a commit may hold."""
     if isinstance(value, dict):
         return _size_bytes([*value, *value.values()])
     if isinstance(value, list | tuple):
@@ -122,37 +122,37 @@ def _size_bytes(value: object) -> int:
 
 
 def write_atomically(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, outgoing: Sequence[Outgoing], *, may_overdraw: bool
 ) -> None:
-    """Commits changes of any size and the `items`, all or nothing, provided that this process still owns the state.
-    `items`: the writes outside the state. `may_overdraw`: whether the commits may exceed the store's quota. Raises
-    `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
+    """Commits changes of any size and the `outgoing` writes, all or nothing, provided that this process still owns the
+    state. `outgoing`: the writes outside the state. `may_overdraw`: whether the commits may exceed the store's quota.
+    Raises `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
     if probing.probe is not None:  # only in a crash test, which kills the process just before or after a commit
         probing.probe.before_commit()
-    _write(current, area, changes, items, may_overdraw=may_overdraw)
+    _write(current, area, changes, outgoing, may_overdraw=may_overdraw)
     if probing.probe is not None:
         probing.probe.after_commit()
 
 
 def _write(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, outgoing: Sequence[Outgoing], *, may_overdraw: bool
 ) -> None:
     """Tries a single commit, and stages the change if that commit is too large."""
-    if len(changes) + len(items) <= COMMIT_KEYS_MAX:
+    if len(changes) + len(outgoing) <= COMMIT_KEYS_MAX:
         try:
-            current.write(changes, items, may_overdraw=may_overdraw)
+            current.write(changes, outgoing, may_overdraw=may_overdraw)
             return
         except SizeLimitExceeded as rejection:
             if rejection.code != BATCH_TOO_LARGE.code:
                 raise
-    staged = _commit_staged(current, area, changes, items, may_overdraw=may_overdraw)
+    staged = _commit_staged(current, area, changes, outgoing, may_overdraw=may_overdraw)
     outage = OutageWait(current.store.group)
-    for step in area.remaining_steps(staged):
-        _write_step(current, step, outage)
+    for batch in area.remaining_batches(staged):
+        _write_batch(current, batch, outage)
 
 
 def _commit_staged(
-    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[Outgoing], *, may_overdraw: bool
+    current: CurrentInstance, area: StagingArea, changes: Changes, outgoing: Sequence[Outgoing], *, may_overdraw: bool
 ) -> Changes:
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]
@@ -171,18 +171,18 @@ def _commit_staged(
         elif value is not MISSING:
             to_stage[key] = value
     staged = area.stage(to_stage, removals)
-    steps = list(in_steps((results | staged).items()))
-    # The last part of step 1 shares its commit with the marker.
-    last = steps.pop() if steps else {}
+    batches = list(in_batches((results | staged).items()))
+    # The last batch of step 1 shares its commit with the marker.
+    last = batches.pop() if batches else {}
     # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
-    spare_key_count = max(0, COMMIT_KEYS_MAX - len(last) - len(items))
+    spare_key_count = max(0, COMMIT_KEYS_MAX - len(last) - len(outgoing))
     early_removals = dict.fromkeys(removals[:spare_key_count], MISSING)
     written: list[str] = []
     try:
-        for step in steps:
-            current.write(step, may_overdraw=may_overdraw)
-            written.extend(step.keys())
-        current.write({**last, **early_removals, **with_marker, area.marker: True}, items, may_overdraw=may_overdraw)
+        for batch in batches:
+            current.write(batch, may_overdraw=may_overdraw)
+            written.extend(batch.keys())
+        current.write({**last, **early_removals, **with_marker, area.marker: True}, outgoing, may_overdraw=may_overdraw)
     except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
         raise
     except OperationError:
@@ -192,7 +192,7 @@ def _commit_staged(
 
 
 def _is_result(keys: ActorKeys, key: str) -> bool:
-    _generation, _, path = key.removeprefix(keys.data).partition("/")
+    _subtree, _, path = key.removeprefix(keys.data).partition("/")
     return path.startswith(RESULTS)
 
 
@@ -200,8 +200,8 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
     """Removes the staged keys of a change that has failed. If they stayed, the marker of a later change would make them
     take effect too."""
     try:
-        for step in in_steps((key, MISSING) for key in keys):
-            current.write(step)
+        for batch in in_batches((key, MISSING) for key in keys):
+            current.write(batch)
     except OUTAGES:
         raise
     except OperationError:
@@ -209,11 +209,11 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
         raise HeadChanged from None
 
 
-def _write_step(current: CurrentInstance, step: Changes, outage: OutageWait) -> None:
+def _write_batch(current: CurrentInstance, batch: Changes, outage: OutageWait) -> None:
     """Makes one commit of step 3. The change has already taken effect, so no error may report "not done"."""
     while True:
         try:
-            current.write(step)
+            current.write(batch)
             return
         except OUTAGES as failure:
             outage.pause(failure)

@@ -32,19 +32,14 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged, KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.staging import StagingArea
 from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, task_hash
-from raft_actors.kv.durable_actors.layout import (
-    KEYS_AT_ONCE,
-    ActorHead,
-    ActorKeys,
-    CallsRecord,
-    Changes,
-    RecordedEnding,
-    new_generation,
-)
+from raft_actors.kv.durable_actors.head import ActorHead
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes, random_name
+from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.store import EncodedCommit, Expiring, time_of_day_ms
 from raft_actors.kv.errors import Conflict, ValueUnreadable
 from raft_actors.kv.protocol.conditions import MISSING
@@ -106,12 +101,14 @@ def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_u
     return send(removal.first | last_page)
 
 
-def delete_from_within(current: CurrentInstance, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
+def delete_from_within(
+    current: CurrentInstance, outgoing: list[Outgoing], endings: Mapping[str, RecordedEnding]
+) -> None:
     """Writes the last commit of an entity that deletes itself. The committer runs this in place of its usual write
     (entities/host/entity_object.py).
 
-    `items`: the commit's messages and queue items. The entity's messages to itself are dropped, and the rest is sent.
-    `endings`: by call id, the results or exceptions that the commit would have recorded."""
+    `outgoing`: the commit's messages and queue items. The entity's messages to itself are dropped, and the rest is
+    sent. `endings`: by call id, the results or exceptions that the commit would have recorded."""
     store = current.store
     keys = current.keys
     removal = StateRemoval(store, current.key, keeps_received=True)
@@ -119,14 +116,14 @@ def delete_from_within(current: CurrentInstance, items: list[Outgoing], endings:
     ids = chain(_recorded_ids(store, keys, manifest), _task_ids(endings))
     remaining_ids = _write_pages(ids, keys, lambda page: current.write(page, may_overdraw=True))
     last_page = _page_of(remaining_ids, keys)
-    outgoing: list[Outgoing] = []
-    for item in items:
+    to_send: list[Outgoing] = []
+    for item in outgoing:
         if isinstance(item, KeyChange) and item.key.startswith(keys.own_messages):
-            outgoing.append(item._replace(value=MISSING))
+            to_send.append(item._replace(value=MISSING))
         else:
-            outgoing.append(item)
+            to_send.append(item)
     try:
-        current.write(removal.first | last_page, outgoing, may_overdraw=True)
+        current.write(removal.first | last_page, to_send, may_overdraw=True)
     except HeadChanged as changed:
         # If the commit's answer is lost, the missing head key does not tell who has removed it. The page's key does,
         # because that key is random.
@@ -205,4 +202,4 @@ def _write_pages(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes],
 def _page_of(ids: list[str], keys: ActorKeys) -> Changes:
     """Returns the write of one page, under a new random key."""
     hashes = b"".join(map(task_hash, ids))
-    return {keys.deleted + new_generation(): Expiring(hashes, RECORD_TTL_S)}
+    return {keys.deleted + random_name(): Expiring(hashes, RECORD_TTL_S)}

@@ -20,10 +20,10 @@ from raft_actors.kv.durable_actors.messages.schedule import DueMessage
 
 
 class SeparateResult(NamedTuple):
-    """A result that is too large for its call's record. Each of its keys is `stem` and a number below `piece_count`."""
+    """A result that is too large for its call's record. Each of its keys is `stem` and a number below `chunk_count`."""
 
     stem: str
-    piece_count: int
+    chunk_count: int
     size_bytes: int
 
 

@@ -48,7 +48,7 @@ from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostH
 from raft_actors.kv.durable_actors.entities.order import CallReference, EarlierCalls, OpenCalls
 from raft_actors.kv.durable_actors.entities.present_call import present_callers
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import ENTITIES, new_generation
+from raft_actors.kv.durable_actors.layout import ENTITIES, random_name
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, timeout_of
@@ -304,7 +304,7 @@ class CollectionRoute(ABC):
         `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
         old_generations = () if old is None else old.generations
         still_running = tuple(filter(self.has_hosts, old_generations))
-        plan = replace(plan, generation=new_generation(), earlier=still_running)
+        plan = replace(plan, generation=random_name(), earlier=still_running)
         hosts = hosts_in(plan.generations[-1])
         listeners = list(hosts)
         if old is not None and old.deployment != plan.deployment:
@@ -381,7 +381,7 @@ class CollectionRoute(ABC):
                 return
             if not plan.hosts:  # an earlier `stop` has written this plan
                 break
-            stopped = replace(plan, generation=new_generation(), hosts=0, earlier=plan.generations)
+            stopped = replace(plan, generation=random_name(), hosts=0, earlier=plan.generations)
             if self.write_plan(stopped, version):
                 break
         hosts = hosts_in(*plan.generations)

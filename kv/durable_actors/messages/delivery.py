@@ -47,7 +47,7 @@ from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.commit.owner import KeyChange
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange
 from raft_actors.kv.durable_actors.errors import KeyChanged
 from raft_actors.kv.durable_actors.messages.lock_waits import LockWaits
 from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DeliveryOutcome, DueMessage
@@ -309,7 +309,7 @@ class _Run:
         # The third field is the store's growth in bytes, which is negative for a removal.
         removal = KeyChange(self._due.key, MISSING, -self._message_bytes(), self._due.version)
         self._live.enqueue(removal)
-        items = self._live.unsent.items
+        items = self._live.unsent.outgoing
         # Move the removal before the method's own messages. A timer's method may have set the same timer again, and
         # only the last change of a key takes effect.
         if len(items) > 1:

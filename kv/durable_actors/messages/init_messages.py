@@ -32,8 +32,9 @@ from dataclasses import replace
 from typing import Final
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, KeyChange, Outgoing
-from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorManifest
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, timer_of_message
 from raft_actors.kv.durable_actors.process.advice import warn_once
@@ -84,7 +85,7 @@ def _delete_leftover_messages(current: CurrentInstance) -> None:
     """An interrupted deletion may have left timers, which must not fire on the new state."""
     leftovers = current.store.scan_iter(current.keys.own_messages, limit=KEYS_AT_ONCE)
     removals = [(key, MISSING) for key, _ in leftovers]
-    for step in in_steps(removals):
+    for step in in_batches(removals):
         current.write(step)
 
 
@@ -135,7 +136,7 @@ def _send_to_new_method(
         _warn(live, method, "a call has set a timer of that name", "give the new timer another name, or ")
         return False
 
-    live.unsent.items += timers  # case 5
+    live.unsent.outgoing += timers  # case 5
     return True
 
 

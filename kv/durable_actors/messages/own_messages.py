@@ -28,7 +28,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import KeyChange, Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.messages.delivery import deliver
@@ -78,7 +78,7 @@ class OwnMessages:
         prefix = live.current.keys.own_messages
         # Now, because a thread of `__init__` can send as soon as the load releases the mutex, which is before `follow`.
         live.on_outgoing = partial(self._note_outgoing, prefix)
-        if any(_is_sent_to(prefix, item) for item in live.unsent.items):
+        if any(_is_sent_to(prefix, item) for item in live.unsent.outgoing):
             self._has_messages = True
         if stored.exists and live.current.store.count(prefix, consistency="linearizable") > 0:
             self._has_messages = True

@@ -14,7 +14,7 @@ from typing import Final
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import KeyChange
+from raft_actors.kv.durable_actors.commit.outgoing import KeyChange
 from raft_actors.kv.durable_actors.messages.addresses import Addressed
 from raft_actors.kv.durable_actors.messages.delivery import ERROR_BYTES_MAX
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, new_message_key, timer_key

@@ -14,7 +14,8 @@ from typing import Final
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
-from raft_actors.kv.durable_actors.layout import ActorHead, ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.head import ActorHead
+from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE, all_attributes
 from raft_actors.kv.protocol.conditions import version_of
@@ -59,7 +60,7 @@ class NotesWriter:
         for name in sorted(all_attributes(live.actor).keys() - saved):
             if name in self._transient:
                 reasons[name] = "listed in transient="
-            elif name in live.made_again.names:
+            elif name in live.resource_attributes.names:
                 reasons[name] = "a resource, which __init__ makes again"
             elif has_getstate:  # otherwise a running call has just created the attribute
                 reasons[name] = "left out by __getstate__"

@@ -21,9 +21,9 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, UNMEASURED, CallEvents
 from raft_actors.kv.durable_actors.process.advice import RESUME, log_error, warn_once
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted, interrupted_stream, own_copy, undone
 from raft_actors.kv.durable_actors.scheduling.call_states import (
     ENDED,

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted, interrupted_stream
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ

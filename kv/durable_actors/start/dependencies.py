@@ -18,7 +18,7 @@ from typing import TypeAlias
 
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
 from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorObserver

@@ -108,7 +108,7 @@ class HolderSearch:
         for name, value in all_attributes(self._live.actor).items():
             if name in saved:
                 continue
-            if name in self._live.made_again.names:  # the attribute holds only resources, such as an executor
+            if name in self._live.resource_attributes.names:  # the attribute holds only resources, such as an executor
                 holders.append((f"{_RESOURCE} {name}", [value]))
             else:
                 holders.append((f"the attribute {name}", [value]))

@@ -58,11 +58,13 @@ class StateInstaller:
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
         # The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
         # again.
-        live.made_again = ResourceAttributes(self._class_name, live.attributes())
+        live.resource_attributes = ResourceAttributes(self._class_name, live.attributes())
         # Pickle the attributes once, only to raise now if one of them cannot be saved.
         trial = ChangeTracker(self._class_name, live.codec, {})
         trial.dirty_check(live.attributes(), is_trial=True)
-        self.created: Final = CreatedState.of(live.attributes(), live.made_again, trial.places, live.codec.own_store)
+        self.created: Final = CreatedState.of(
+            live.attributes(), live.resource_attributes, trial.places, live.codec.own_store
+        )
         self._holders = HolderSearch(live, threads, arguments)
         if live.has_neighbours:
             self._warn_of_placement_groups()
@@ -179,7 +181,7 @@ class StateInstaller:
         `__setstate__` raises."""
         live = self._live
         created = self.created.attributes
-        live.made_again.tasks.restore_cancellations(attributes, tracker.cancelled)
+        live.resource_attributes.tasks.restore_cancellations(attributes, tracker.cancelled)
         # Freeing these replaced objects could kill a child actor or delete a temporary folder.
         live.kept_alive = [
             part
@@ -241,7 +243,7 @@ class StateInstaller:
         actor = self._live.actor
         if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
             self.in_place.fill()
-            resource_names = self._live.made_again.names
+            resource_names = self._live.resource_attributes.names
             resources = {name: value for name, value in all_attributes(actor).items() if name in resource_names}
             set_attributes(actor, resources | attributes, self.created.attributes)
         else:  # a thread that polls a queue must find the other attributes loaded

@@ -3,7 +3,7 @@
 For example, Ray restarts an actor whose old process is cut off, but still runs. The new process must stop the old one
 from committing before it reads the state, or it could miss a commit.
 
-Two keys decide this (layout.py). The *manifest* names the state's class, version and generations (key prefixes).
+Two keys decide this (layout.py). The *manifest* names the state's class, version and subtrees (key prefixes).
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
 1. Wait while a deletion or a copy of the state has marked the head (commit/outside.py). Then check that this actor may
@@ -33,18 +33,11 @@ from typing import Any
 from raft_actors.errors import GenerationChanged
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
-from raft_actors.kv.durable_actors.commit.reading import read_generation
-from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps, is_staged
+from raft_actors.kv.durable_actors.commit.reading import read_subtree
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_batches, is_staged
 from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.layout import (
-    DELETED,
-    KEYS_AT_ONCE,
-    ActorHead,
-    ActorManifest,
-    ActorNotes,
-    is_from_outside,
-    new_generation,
-)
+from raft_actors.kv.durable_actors.head import ActorHead, is_from_outside
+from raft_actors.kv.durable_actors.layout import DELETED, KEYS_AT_ONCE, ActorManifest, ActorNotes, random_name
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.start.versions import require_compatible
@@ -64,7 +57,7 @@ class StoredState:
     is_inherited: bool
     """Whether the state comes from another Ray actor."""
     attributes: dict[str, Any]
-    """The stored values of the attributes, by path: the key without its generation, such as "a/count". The
+    """The stored values of the attributes, by path: the key without its subtree, such as "a/count". The
     `Loader` leaves bundles unopened (commit/bundles.py)."""
     records: dict[str, Any]
     """The stored records of past calls, by path. The paths under `DELETED` hold the ids of an entity's calls from
@@ -208,7 +201,7 @@ class Loader:
         """Step 2."""
         old = admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
-            state = read_generation(self.current.store, self.current.keys, old)
+            state = read_subtree(self.current.store, self.current.keys, old)
             if state is None:
                 raise HeadChanged  # the manifest has changed during the read, so `load` begins again
             # The running instance may still change these attributes, so `_read` reads them again.
@@ -221,8 +214,8 @@ class Loader:
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,
-            fields_generation=new_generation(),
-            records_generation=new_generation(),
+            attributes_subtree=random_name(),
+            records_subtree=random_name(),
             cluster=self.succession.cluster,
             deployment=self.succession.deployment,
         )
@@ -244,17 +237,17 @@ class Loader:
         )
 
     def _read(self, state: StoredState) -> StoredState:
-        """Reads the current generations. Completes a staged change, and removes what an interrupted one has left."""
+        """Reads the current subtrees. Completes a staged change, and removes what an interrupted one has left."""
         keys = self.current.keys
         stored = dict(self.current.store.scan_iter(keys.data, limit=KEYS_AT_ONCE))
-        for step in StagingArea(keys, state.manifest.fields_generation).remaining_steps(stored):
+        for step in StagingArea(keys, state.manifest.attributes_subtree).remaining_batches(stored):
             self.current.write(step)
             apply_changes(stored, step)
         leftovers = self._fill(state, stored)
         # The leftovers may belong to a copy that is still being written. Each commit of that copy compares the guard
         # key. So removing the guard key too makes the copy fail, instead of completing with keys missing
         # (admin/copying.py).
-        for step in in_steps((key, MISSING) for key in leftovers):
+        for step in in_batches((key, MISSING) for key in leftovers):
             self.current.write(step | {keys.guard: MISSING})
         return state
 
@@ -264,10 +257,10 @@ class Loader:
         manifest = state.manifest
         leftovers = []
         for key, value in stored.items():
-            generation, _, path = key.removeprefix(keys.data).partition("/")
-            if generation == manifest.fields_generation:
+            subtree, _, path = key.removeprefix(keys.data).partition("/")
+            if subtree == manifest.attributes_subtree:
                 state.attributes[path] = value
-            elif generation == manifest.records_generation:
+            elif subtree == manifest.records_subtree:
                 state.records[path] = value
             elif key.startswith(keys.deleted):
                 state.records[DELETED + path] = value

@@ -186,7 +186,7 @@ class ObjectBuilder:
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created
-        sent_by_init = tuple(live.unsent.items)  # the writes of `kv.send` and `kv.enqueue`
+        sent_by_init = tuple(live.unsent.outgoing)  # the writes of `kv.send` and `kv.enqueue`
 
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
@@ -207,7 +207,7 @@ class ObjectBuilder:
                     tracker = ChangeTracker(self._class_name, live.codec, {})
                     self._detach_arguments(installer)
                     installer.keep_created()
-                changes = live.take_measured(tracker, authors=set())
+                changes = live.run_dirty_check(tracker, authors=set())
 
         with live.scheduler.hold():  # step 5
             remembered = self._remembered_calls(stored)
@@ -216,7 +216,7 @@ class ObjectBuilder:
                 # `__init__` runs at every start, but its queue items and records must be committed only once: by the
                 # start that creates the state.
                 if stored.exists:
-                    live.unsent.items = []
+                    live.unsent.outgoing = []
                     live.unsent.endings = {}
                 manifest = self._next_manifest(created, stored.manifest)
                 manifest = self._dependencies.before_start_commit(live, stored, sent_by_init, manifest)
@@ -418,7 +418,7 @@ class ObjectBuilder:
         self.current.outwait_earlier_leases()
         keys = self.current.keys
         old = stored.manifest
-        records_prefix = keys.prefix(manifest.records_generation)
+        records_prefix = keys.prefix(manifest.records_subtree)
         attributes = bundles.prepare(changes)
         writes = attributes.writes(keys, manifest)
         writes |= {records_prefix + path: value for path, value in calls.repairs.items()}
@@ -435,10 +435,10 @@ class ObjectBuilder:
 
         try:
             if writes:
-                area = StagingArea(keys, manifest.fields_generation)
+                area = StagingArea(keys, manifest.attributes_subtree)
                 began_s = time.monotonic()
                 may_overdraw = stored.exists and bundles.growth_bytes(attributes, unsent.growth_bytes) <= 0
-                write_atomically(self.current, area, writes, unsent.items, may_overdraw=may_overdraw)
+                write_atomically(self.current, area, writes, unsent.outgoing, may_overdraw=may_overdraw)
                 self._measure_commit(live, changes, began_s)
         except StoreFull:
             # A large conversion is staged, and so needs space. It must not keep a call from shrinking the state.
@@ -452,7 +452,7 @@ class ObjectBuilder:
                 raise
             # Raise the format number now, before a call writes what an earlier release would misread.
             if manifest != old:
-                self.current.write({keys.manifest: manifest.encode()}, unsent.items, may_overdraw=True)
+                self.current.write({keys.manifest: manifest.encode()}, unsent.outgoing, may_overdraw=True)
             return changes
         bundles.apply(attributes)
         if update is not None:

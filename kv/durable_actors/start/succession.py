@@ -26,13 +26,12 @@ from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
+from raft_actors.kv.durable_actors.head import NO_RAY_ACTOR, ActorHead
 from raft_actors.kv.durable_actors.layout import (
     DELETE_IF_UNUSED,
     ENTITIES,
-    NO_RAY_ACTOR,
     REPLACED_MAX,
     UNNAMED,
-    ActorHead,
     ActorKeys,
     ActorManifest,
 )

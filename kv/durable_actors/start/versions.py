@@ -80,7 +80,7 @@ class CreatedState:
     attributes: dict[str, Any]
     fingerprints: dict[str, str]
     """A hash of each attribute's value, or `A_TABLE` or `A_LIST`."""
-    made_again: ResourceAttributes
+    resource_attributes: ResourceAttributes
     """The attributes that are not in `attributes` because they hold only resources, such as threads. They are not
     saved: each `__init__` makes them again."""
     places: Places
@@ -90,10 +90,10 @@ class CreatedState:
 
     @staticmethod
     def of(
-        attributes: dict[str, Any], made_again: ResourceAttributes, places: Places, own_store: OwnStore | None
+        attributes: dict[str, Any], resource_attributes: ResourceAttributes, places: Places, own_store: OwnStore | None
     ) -> CreatedState:
         fingerprints = {name: _fingerprint(value, own_store) for name, value in attributes.items()}
-        return CreatedState(attributes, fingerprints, made_again, places)
+        return CreatedState(attributes, fingerprints, resource_attributes, places)
 
     def differences(self, manifest: ActorManifest) -> list[str]:
         """Returns the attributes to which an earlier `__init__` gave other values."""
@@ -114,7 +114,7 @@ class CreatedState:
         it is now a table or a list. A migration resets all hashes."""
         if has_to_migrate(manifest, settings):
             return self.fingerprints
-        unsaved = settings.transient | self.made_again.names
+        unsaved = settings.transient | self.resource_attributes.names
         initial = {name: old_fingerprint for name, old_fingerprint in manifest.initial.items() if name not in unsaved}
         for name, new_fingerprint in self.fingerprints.items():
             if not initial.get(name) or self.converts(name, manifest):
@@ -144,7 +144,7 @@ def fit(
         saved = _migrated(saved, created, manifest, settings)
     # Drop what earlier releases saved, but now counts as a resource that each `__init__` makes again: metrics (release
     # 1.0.0), and an empty pool of child actors (release 1.1.0).
-    saved = {name: value for name, value in saved.items() if not created.made_again.is_unsaved(name, value)}
+    saved = {name: value for name, value in saved.items() if not created.resource_attributes.is_unsaved(name, value)}
     for name, value in created.attributes.items():
         if created.converts(name, manifest) and isinstance(saved.get(name), PLAIN[type(value)]):
             saved[name] = _converted(name, saved, value, actor)

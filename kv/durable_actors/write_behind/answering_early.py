@@ -25,7 +25,7 @@ from raft_actors.errors import Timeout
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import HeadChanged
 from raft_actors.kv.durable_actors.errors import ChangesLost, block_not_committed

@@ -23,7 +23,7 @@ check of its own. If that check finds no change, the call compares the head key 
 
 `WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its attributes:
 
-    unsent          the next checkpoint, which is still being filled; `unsent.items` are its queue items and messages
+    unsent          the next checkpoint, which is still being filled; `unsent.outgoing` are its queue items and messages
     _author         the call whose code has run under the mutex since the last dirty check
     _unscheduled    the calls for which code has run without the mutex since then, as in a thread
 """
@@ -40,7 +40,7 @@ from functools import partial
 from typing import Final
 
 from raft_actors.kv import cpython
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
@@ -141,7 +141,7 @@ class WriteBehindObject(LiveObject):
     def _must_calls_wait(self) -> bool:
         """Whether all calls wait for their commit at present. They do if the next commit may be rejected, for example
         by a full queue for one of its items, and until `pause_until_s`."""
-        return bool(self.unsent.items) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
+        return bool(self.unsent.outgoing) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
 
     def _expects_commit(self, method: Method) -> bool:
         """Whether the method's calls will probably wait for their commit. The first guess looks for the names

@@ -1,8 +1,8 @@
 """`Entities.to_frame`: reads the stored states of a collection into pandas, without calling a host.
 
-A scan of the manifests gives each entity's generation, the key prefix of its attributes (layout.py). One query then
-reads many entities at one moment: each one's generation, with its head key and, once more, its manifest. If that
-manifest still names the generation, the keys are one committed state. Otherwise a deletion or a copy has replaced the
+A scan of the manifests gives each entity's subtree, the key prefix of its attributes (layout.py). One query then
+reads many entities at one moment: each one's subtree, with its head key and, once more, its manifest. If that
+manifest still names the subtree, the keys are one committed state. Otherwise a deletion or a copy has replaced the
 state since the scan. Such an entity is read alone, as `kv.read_durable` does, and so is one that is too large for the
 query.
 
@@ -26,7 +26,8 @@ from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.reading import committed_paths
-from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorHead, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.head import ActorHead
+from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
 from raft_actors.kv.durable_actors.store import read_at_one_moment, read_ranges
@@ -52,7 +53,7 @@ class _State(NamedTuple):
 
     manifest: ActorManifest
     stored: dict[str, Any]
-    """The values of the entity's generation, by path."""
+    """The values of the entity's subtree, by path."""
     head: object
     """The head key's value. None: a copy has just created the state, which has no head key yet."""
 
@@ -62,7 +63,7 @@ class _Scanned(NamedTuple):
 
     key: str
     keys: ActorKeys
-    generation: str
+    subtree: str
 
 
 def read_frame(
@@ -141,7 +142,7 @@ def _states(store: Client, prefix: str, on_query: Callable[[], None]) -> Iterato
     scanned = _scan_manifests(store, prefix)
     asked = list(islice(scanned, ENTITIES_AT_ONCE))
     while asked:
-        ranges = [(keys.prefix(generation), keys.head, keys.manifest) for _, keys, generation in asked]
+        ranges = [(keys.prefix(subtree), keys.head, keys.manifest) for _, keys, subtree in asked]
         unanswered = []
         for entity, found in zip(asked, read_ranges(store, ranges), strict=True):
             # An entity without an answer is too large, or those before it have filled the query. So it is asked for
@@ -158,18 +159,18 @@ def _scan_manifests(store: Client, prefix: str) -> Iterator[_Scanned]:
     """Accepts a damaged manifest too, which `_state_of` rejects later."""
     for manifest_key, manifest in store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE):
         key = manifest_key.removeprefix(MANIFESTS)
-        generation = manifest.get("fields_generation") if isinstance(manifest, dict) else None
-        yield _Scanned(key, ActorKeys(key), str(generation))
+        subtree = manifest.get("fields_generation") if isinstance(manifest, dict) else None
+        yield _Scanned(key, ActorKeys(key), str(subtree))
 
 
 def _state_of(store: Client, entity: _Scanned, found: dict[str, Versioned[Encoded]]) -> _State:
     """Returns the state that the query has `found`, or else reads the entity alone."""
-    key, keys, generation = entity
+    key, keys, subtree = entity
     stored = {name: decode_listed(versioned.value, False) for name, versioned in found.items()}
     if keys.manifest in stored:
         manifest = ActorManifest.decode(stored[keys.manifest])
-        if manifest.fields_generation == generation:
-            by_path = committed_paths(keys, manifest, stored, keys.prefix(generation))
+        if manifest.attributes_subtree == subtree:
+            by_path = committed_paths(keys, manifest, stored, keys.prefix(subtree))
             return _State(manifest, by_path, stored.get(keys.head))
     for _ in range(ATTEMPTS - 1):
         with contextlib.suppress(HistoryGone):  # the watch of the head key has missed a write

@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.entities.placement import checked_options
 from raft_actors.kv.durable_actors.entities.present_call import is_in_a_host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, new_generation
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, random_name
 from raft_actors.kv.durable_actors.process.advice import LOG, warn_once
 from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
@@ -132,7 +132,7 @@ def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan
     method_codes = [_bytecode(method.function) for method in methods.values()]
     return CollectionPlan(
         generation="",  # each attempt gets its own
-        deployment=new_generation(),
+        deployment=random_name(),
         class_name=cls.__name__,
         version=getattr(cls, SETTINGS).version,
         code=fingerprint([options, _bytecode(cls.__init__), *method_codes]),

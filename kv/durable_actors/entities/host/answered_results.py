@@ -29,7 +29,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.remembered_calls import inline_result_bytes
-from raft_actors.kv.durable_actors.commit.staging import in_steps
+from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.entities.host.expiring_calls import result_stem
 from raft_actors.kv.durable_actors.entities.present_call import SeparateResult
 from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
@@ -130,15 +130,15 @@ class AnsweredResults:
     def _delete(self, results: Iterator[SeparateResult]) -> None:
         """Stops at the first commit that fails, whose results are left to expire."""
         with contextlib.suppress(RaftActorsError):
-            for step in in_steps((key, MISSING) for key in _keys_of(results)):
+            for batch in in_batches((key, MISSING) for key in _keys_of(results)):
                 store = self._store()
-                EncodedCommit.of(store, {}, step).send(store)
+                EncodedCommit.of(store, {}, batch).send(store)
                 self._deletion_count += 1
 
 
 def _keys_of(results: Iterator[SeparateResult]) -> Iterator[str]:
     for result in results:
-        for number in range(result.piece_count):
+        for number in range(result.chunk_count):
             yield f"{result.stem}{number}"
 
 

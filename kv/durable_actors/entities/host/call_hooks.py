@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.calls.decision import RecordLoss
 from raft_actors.kv.durable_actors.calls.hooks import CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.lifecycle import note_unknown_outcome
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.entities.host.answered_results import find_separate_result
 from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject

@@ -24,14 +24,15 @@ from collections.abc import Mapping
 
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.entities.deletion import delete_from_within
 from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -159,8 +160,8 @@ class EntityObject(LiveObject):
         self.committer.commit_in_background()  # closing has cancelled the tasks that might have waited for the commit
         return checkpoint
 
-    def _delete_state(self, items: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
+    def _delete_state(self, outgoing: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
         """The committer calls this in place of the checkpoint's usual write."""
-        delete_from_within(self.current, items, endings)
+        delete_from_within(self.current, outgoing, endings)
         self._context.end(Cause.DELETED)
         self.timers.close()

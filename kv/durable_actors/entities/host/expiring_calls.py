@@ -44,7 +44,8 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.commit.large_calls import hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, is_short_id, short_id, task_hash
-from raft_actors.kv.durable_actors.layout import DELETED, RESULTS, CallsRecord, RecordedEnding
+from raft_actors.kv.durable_actors.layout import DELETED, RESULTS
+from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import Expiring
 from raft_actors.kv.protocol.conditions import MISSING
@@ -57,7 +58,7 @@ of a counter. Each commit writes the whole record again."""
 
 
 def result_stem(task_id: str) -> str:
-    """Returns the path of the pieces of this call's result, without their numbers. No other call has that path, on
+    """Returns the path of the chunks of this call's result, without their numbers. No other call has that path, on
     which answered_results.py depends. A record's number would not do, because numbers begin again after an expiry."""
     return f"{RESULTS}{task_hash(task_id).hex()}-"
 

@@ -159,7 +159,7 @@ class _RowGroup:
         # A resumable call would begin at its first row again. And a deletion would erase the later rows' changes.
         if self._method.is_resumable or live.is_deletion_pending or live.is_discarded:
             return False
-        outgoing = live.unsent.items
+        outgoing = live.unsent.outgoing
         output_bytes = self._values_bytes + sum(abs(item.size_bytes) for item in outgoing)
         return len(outgoing) < OUTGOING_MAX and output_bytes < OUTPUT_BYTES_MAX
 

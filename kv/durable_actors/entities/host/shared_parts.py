@@ -27,7 +27,8 @@ from typing import Final, TypeVar
 from raft_actors.kv.durable_actors.calls.decision import may_have_run
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, Outgoing
+from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.entities.host.answered_results import AnsweredResults
 from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.host.expiring_calls import ExpiringCalls
@@ -35,7 +36,8 @@ from raft_actors.kv.durable_actors.entities.host.group_commit import GroupCommit
 from raft_actors.kv.durable_actors.entities.host.group_read import GroupReader
 from raft_actors.kv.durable_actors.entities.present_call import NO_CALL
 from raft_actors.kv.durable_actors.errors import ActorReplaced, Interrupted, KeyChanged, StateRejected
-from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.head import ActorHead
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.messages.dispatcher import is_waiting
 from raft_actors.kv.durable_actors.messages.init_messages import prepare_messages
 from raft_actors.kv.durable_actors.monitoring.measuring import RUN, ActorMeter, ActorObserver, CallMeasurement

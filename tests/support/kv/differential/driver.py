@@ -195,7 +195,7 @@ class Driver:
             return
         with mock.patch.object(Calls, "wait", WAIT_WITHOUT_FAULTS):
             store, keys = kv.connect(), live.current.keys
-            prefix = keys.prefix(ActorManifest.decode(store.get(keys.manifest)).fields_generation)
+            prefix = keys.prefix(ActorManifest.decode(store.get(keys.manifest)).attributes_subtree)
             stored = {key.removeprefix(prefix): value for key, value in store.scan_iter(prefix)}
         saved: dict[str, Any] = {}
         ChangeTracker("", StateCodec(live.actor, allow_pickle=True, timeout_s=0), stored).load(saved)

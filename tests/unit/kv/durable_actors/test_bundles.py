@@ -501,7 +501,7 @@ def test_random_changes_and_faults_leave_the_state_of_a_plain_dict(
 ) -> None:
     draw = random.Random(seed)
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 12)
-    monkeypatch.setattr(staging, "STEP_BYTES", 20_000)
+    monkeypatch.setattr(staging, "BATCH_BYTES", 20_000)
     ann.give_unbundled_state(texts(40))
     model: dict[str, Any] = {"turns": texts(40), "log": []}
     saved = copy.deepcopy(model)

@@ -9,7 +9,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls.decision import RecordLoss, RejectCall, ReplayRecord, RunMethod, decide
-from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.settings import Method
 

@@ -91,7 +91,7 @@ def orders(store: kv.Client, key: str = "it") -> list[Any] | None:
     return None
 
 
-def generations(store: kv.Client) -> int:
+def subtrees(store: kv.Client) -> int:
     return len({key.split("/")[3] for key in store.scan(TARGET.data)})
 
 
@@ -103,7 +103,7 @@ def test_a_running_actor_goes_back_with_its_aliases_and_its_calls(store: kv.Clie
     actor.order("c")
     copy("saved", "it")
     assert (actor.order("a"), call("b", actor.add, "b"), actor.order("c")[0]) == (first, 2, "3")
-    assert (orders(store), orders(store, "saved"), generations(store)) == (["a", "b", "c"], ["a", "b"], 2)
+    assert (orders(store), orders(store, "saved"), subtrees(store)) == (["a", "b", "c"], ["a", "b"], 2)
 
 
 def test_a_state_above_the_size_of_a_commit_comes_from_another_store(store: kv.Client) -> None:
@@ -146,7 +146,7 @@ def test_a_crash_before_any_request_leaves_all_or_nothing(old: Any, store: kv.Cl
             assert (call("a", running.add, "twice"), call("b", running.add, "b")) == (1, 2)
             assert orders(store) == [*(found or ()), "b"]
         copy()
-        assert (orders(store), generations(store)) == (["new"], 2)
+        assert (orders(store), subtrees(store)) == (["new"], 2)
     assert [each for each, _ in itertools.groupby(outcomes)] == [old, ["new"]]
 
 
@@ -179,7 +179,7 @@ def test_a_rival_before_any_request_leaves_one_whole_state(rival: str, exists: b
             shop().add("old")
         copy(before=before)
         assert (found := orders(store)) in (["new"], later)
-        assert generations(store) == (2 if found else 0)
+        assert subtrees(store) == (2 if found else 0)
 
 
 @pytest.mark.long

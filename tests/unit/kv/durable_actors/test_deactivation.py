@@ -17,7 +17,8 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit import live
-from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
+from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.entities.caller.in_memory import LocalStream
 from raft_actors.kv.durable_actors.entities.host import deactivation
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues

@@ -192,7 +192,7 @@ def test_the_id_in_a_half_written_staged_change_is_kept(store: kv.Client, monkey
     with monkeypatch.context() as patch:
         patch.setattr(committer, "SMALL_KEYS_MAX", 0)
         patch.setattr(staging, "COMMIT_KEYS_MAX", 1)
-        patch.setattr(staging.StagingArea, "remaining_steps", lambda *_: iter([delete_instead() or {}]))  # type: ignore[func-returns-value]
+        patch.setattr(staging.StagingArea, "remaining_batches", lambda *_: iter([delete_instead() or {}]))  # type: ignore[func-returns-value]
         with pytest.raises(kv.Interrupted, match="was deleted during"):
             attempt()
     with pytest.raises(kv.Interrupted, match="may have taken effect"):

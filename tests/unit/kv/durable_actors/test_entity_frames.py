@@ -64,7 +64,7 @@ def now(store: kv.Client) -> datetime:
     return datetime.fromtimestamp(time_of_day_s(store), UTC)
 
 
-def generation_of(store: kv.Client, entity_id: str) -> tuple[ActorKeys, str]:
+def subtree_of(store: kv.Client, entity_id: str) -> tuple[ActorKeys, str]:
     keys = ActorKeys(f".entities/chat/{entity_id}")
     return keys, store.get(keys.manifest)["fields_generation"]
 
@@ -246,9 +246,9 @@ def test_a_half_written_change_is_shown_whole_or_not_at_all(
     put(chat, "ann", tokens=1, spent=1)
     put(chat, "bob", tokens=2, spent=2)
     chat.stop()
-    (keys, generation), (bobs_keys, bobs_generation) = (generation_of(kv_store, each) for each in ("ann", "bob"))
-    area, two = StagingArea(keys, generation), kv_store.get(bobs_keys.prefix(bobs_generation) + "a/tokens")
-    tokens, spent = (f"{keys.prefix(generation)}a/{name}" for name in ("tokens", "spent"))
+    (keys, subtree), (bobs_keys, bobs_subtree) = (subtree_of(kv_store, each) for each in ("ann", "bob"))
+    area, two = StagingArea(keys, subtree), kv_store.get(bobs_keys.prefix(bobs_subtree) + "a/tokens")
+    tokens, spent = (f"{keys.prefix(subtree)}a/{name}" for name in ("tokens", "spent"))
     kv_store.put_many({area.staged(spent): two} | ({tokens: two, area.marker: b""} if is_committed else {}))
     assert list(chat.to_frame("tokens", "spent").loc["ann"].iloc[:2]) == [1 + is_committed] * 2
 
@@ -259,8 +259,8 @@ def test_a_damaged_entity_has_an_empty_row_and_hides_no_other(
     is_large: None, part: str, chat: Entities, kv_store: kv.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     put(chat, "ann", "bob")
-    keys, generation = generation_of(kv_store, "ann")
-    kv_store.put(getattr(keys, part, keys.prefix(generation) + part), b"?")
+    keys, subtree = subtree_of(kv_store, "ann")
+    kv_store.put(getattr(keys, part, keys.prefix(subtree) + part), b"?")
     frame = chat.to_frame("tokens")
     assert frame.isna().sum(axis=1).to_dict() == {"ann": 4, "bob": 0}
     assert "1 damaged entities of 'chat' empty, such as 'ann'" in caplog.text

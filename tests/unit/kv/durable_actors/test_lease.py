@@ -18,7 +18,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.admin import removal
 from raft_actors.kv.durable_actors.commit import lease, outside
-from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys, is_marked
+from raft_actors.kv.durable_actors.head import is_marked
+from raft_actors.kv.durable_actors.layout import ENTITIES, UNNAMED, ActorKeys
 from raft_actors.kv.durable_actors.start import cleanup
 from tests.support.kv.durable import (
     DurableRig,

@@ -36,7 +36,7 @@ def plan(hosts: int) -> CollectionPlan:
 @pytest.fixture(autouse=True)
 def ray_states(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """Stores the collection "chat" between two actors. Each entity has an overdue message and a later one."""
-    manifest = ActorManifest(class_name="Session", version=3, fields_generation="f", records_generation="r").encode()
+    manifest = ActorManifest(class_name="Session", version=3, attributes_subtree="f", records_subtree="r").encode()
     store.put_many({ActorKeys(key).manifest: manifest for key in (".a", "z")})
     for key in (f".entities/chat/{each}" for each in IDS):
         keys = ActorKeys(key)

@@ -32,10 +32,11 @@ from raft_actors.kv.cli import actor_findings
 from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
-from raft_actors.kv.durable_actors import layout
+from raft_actors.kv.durable_actors import head as head_module
 from raft_actors.kv.durable_actors.admin import listing
 from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
-from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
+from raft_actors.kv.durable_actors.head import SERIALS
+from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.monitoring import notes
 from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
@@ -171,7 +172,7 @@ class TestTheListing:
             return ["'it'. End each with ray.kill" in text.replace("\\", "") for text in texts]
 
         monkeypatch.setattr(Common, "connected", lambda _: nullcontext())
-        with mock.patch.object(layout, "RELEASE_TAG", tag):
+        with mock.patch.object(head_module, "RELEASE_TAG", tag):
             Shelf()
         assert named() == [state != "DEAD"] * 2
         Shelf()

@@ -292,7 +292,7 @@ def test_an_unnamed_state_is_deleted_only_on_evidence(
         is_unknown = answer == "knows nobody" or (answer == "unknown" and actor_id != "f" * 32)
         return None if is_unknown else mock.Mock(state=answer)
 
-    manifest = ActorManifest(class_name="A", version=1, fields_generation="f", records_generation="r", cluster=cluster)
+    manifest = ActorManifest(class_name="A", version=1, attributes_subtree="f", records_subtree="r", cluster=cluster)
     names = ["named", ".unnamed/object-1", *(f".unnamed/{number:032x}" for number in range(3))]
     for keys in map(ActorKeys, names):
         store.commit(then={keys.manifest: manifest.encode(), keys.head: "", keys.prefix("f") + "a/x": b""})

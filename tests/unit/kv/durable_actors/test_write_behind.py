@@ -366,7 +366,7 @@ async def test_in_an_outage_calls_wait_and_no_answer_is_lost(rig: DurableRig, mo
 def test_a_staged_commit_continues_after_an_outage(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     jobs, job = durable()(), random.Random(0).randbytes(300_000)
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 2)
-    monkeypatch.setattr(staging, "STEP_BYTES", 1000)
+    monkeypatch.setattr(staging, "BATCH_BYTES", 1000)
     rig.writes += [passes, down, passes, down]
     with kv.committed(jobs):
         jobs.add(job)

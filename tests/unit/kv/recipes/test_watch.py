@@ -597,7 +597,7 @@ class TestPointInTimeRead:
     def test_a_read_of_a_durable_actor_raises_at_the_clients_timeout(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, read: Any
     ) -> None:
-        monkeypatch.setattr(inspection, "read_manifest", lambda *_: Mock(fields_generation="0" * 12))
+        monkeypatch.setattr(inspection, "read_manifest", lambda *_: Mock(attributes_subtree="0" * 12))
         servers.silence(0, 1, 2)
         with pytest.raises(kv.Timeout, match=r"did not answer a read within 0\.5 s"):
             read(store, "actor")
