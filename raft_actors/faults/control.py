@@ -474,8 +474,8 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
         raise FaultFailed(f"the supervising actor of store {name!r} did not answer in {timeout_s:g} s: try again")
     if not options["faults"]:
         raise FaultFailed(
-            f"store {name!r} was started without faults=True, so faults cannot be injected: start a new store with "
-            "faults=True"
+            f"store {name!r} was started without faults=True, so faults cannot be injected: shut it down, and "
+            "start it again with faults=True"
         )
     here = ray.get_runtime_context().get_node_id()
     if find_actor(faults_name(name)) is None:

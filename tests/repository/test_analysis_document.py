@@ -11,7 +11,7 @@ import pytest
 from raft_actors import analysis
 from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.repository.blocks import blocks
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "runs.md"
 GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
@@ -76,9 +76,7 @@ def test_the_code_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 900 * MS})
     shutil.copytree(tmp_path / "runs" / "one", tmp_path / "runs" / "two")
     names: dict[str, object] = {}
-    in_the_readme = blocks(DOCS.parent / "README.md", "py")  # its "python" blocks are a program that needs Ray
-    assert "run.calls" in in_the_readme
-    for block in (in_the_readme, blocks(GUIDE, "python"), blocks(DOCUMENT, "python")):
+    for block in (blocks(GUIDE, "python"), blocks(DOCUMENT, "python")):
         exec(block.replace("<the run's directory>", "one"), names)
     assert (tmp_path / "run.png").stat().st_size > 10_000
     assert set(names["size"]["log_bytes"]) == {100}  # type: ignore[index]

@@ -79,6 +79,22 @@ def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, env
         assert printed_by(program, environment) == expected
 
 
+@pytest.mark.slow_cluster
+def test_each_step_of_the_readmes_experiment_can_be_a_script(tmp_path: Path, environment: dict[str, str]) -> None:
+    imports, *steps = filter(None, blocks(REPOSITORY / "README.md", "py").splitlines())
+    on_ray = [step for step in steps if "analysis." not in step]
+    program = tmp_path / "step.py"
+    for step in on_ray:
+        program.write_text(f"import ray\n{imports}\nray.init()\n{step}")
+        printed_by(program, environment)
+    [run] = (tmp_path / "runs").iterdir()
+    program.write_text("\n".join([imports, *steps[len(on_ray) :]]).replace("<the run's directory>", run.name))
+    _header, without_drops, with_drops = printed_by(program, environment).splitlines()
+    assert "drop" in with_drops
+    assert "drop" not in without_drops
+    assert (tmp_path / "sweep.png").stat().st_size > 10_000
+
+
 def test_the_quickstart_and_the_guide_print_what_they_say(tmp_path: Path, environment: dict[str, str]) -> None:
     """In one process and on one store. Each page has globals of its own, so it has to import what it uses."""
     pages = [

@@ -93,6 +93,16 @@ class TestConnecting:
             peer = ray.get_actor(f"raft:{group_name}:peer:0", namespace=NAMESPACE)
             assert [name for name in dir(peer) if "fault" in name or "set_rules" in name] == []
 
+    @pytest.mark.slow_cluster
+    def test_a_restart_with_faults_accepts_them_as_the_error_advises(self, group_name: str, data_dir: str) -> None:
+        kv.start(group_name, members=1, data_dir=data_dir).put("kept", 1)
+        with pytest.raises(FaultFailed, match="shut it down, and start it again with faults=True"):
+            faults.connect(group_name)
+        kv.shutdown(group_name)
+        with kv.start(group_name, members=1, data_dir=data_dir, faults=True) as store:
+            faults.connect(group_name).heal()
+            assert store.get("kept") == 1
+
     def test_connecting_to_an_unknown_group_fails(self, ray_cluster: None) -> None:
         with pytest.raises(UnknownStore):
             faults.connect("nobody", timeout_s=0.1)
