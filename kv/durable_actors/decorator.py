@@ -20,6 +20,7 @@ from raft_actors.errors import ConfigError
 from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.calls.atomic_blocks import AtomicBlock, InnerBlock
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import MARKS, is_generator, target_of
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
@@ -458,20 +459,20 @@ class atomic:
         self._actor = actor
         self._function = cpython.caller_name()
         """The name of the user's function that has the block."""
-        self._block: nested.AtomicBlock | nested.InnerBlock | None = None
+        self._block: AtomicBlock | InnerBlock | None = None
         """Set on entry. An `AtomicBlock` takes the object's mutex, and an `InnerBlock` is for a `with` in code that has
         the mutex already. Stays None for an `async with` in code that already runs alone, which has nothing to do."""
 
     def __enter__(self) -> None:
         live = run(_live_object(self._actor, Blocking()))
         if live.scheduler.holds_mutex():
-            self._block = nested.InnerBlock(live)
+            self._block = InnerBlock(live)
             return
         if live.is_async and is_on_event_loop():
             raise UseAio("`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`")
         if self._actor is live.actor:
             live.has_blocks_in_threads = True
-        self._block = nested.AtomicBlock(live, Blocking(), self._function)
+        self._block = AtomicBlock(live, Blocking(), self._function)
         run(self._block.begin())
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
@@ -480,7 +481,7 @@ class atomic:
     async def __aenter__(self) -> None:
         live = await _live_object(self._actor, Suspending())
         if not live.scheduler.is_in_hold():
-            self._block = nested.AtomicBlock(live, Suspending(), self._function)
+            self._block = AtomicBlock(live, Suspending(), self._function)
             await self._block.begin()
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:

@@ -5,7 +5,8 @@
 - decision.py: whether a call runs, is answered from its record, or is rejected.
 - hooks.py: the points at which an entity's call differs.
 - lifecycle.py: builds the object for the calls, at the start and after a failed commit.
-- nested.py: methods and blocks that run inside a call, or as background work.
+- nested.py: methods that the actor's own code invokes.
+- atomic_blocks.py: `kv.atomic`.
 - progress.py: commits in the middle of a method, as in a resumable loop.
 - streams.py: runs a generator method, and commits before each item.
 - generators.py: hands the items to the consumer.

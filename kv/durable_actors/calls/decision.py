@@ -108,7 +108,7 @@ def needs_record(call: ActorCall, earlier: RecordedEnding | None, ending: BodyEn
     - The call's id has a record of an `earlier` run, which has to be replaced.
     - The call is a stream that wrote a partial record before its first item, which has to be replaced too.
     - The call is a `kv.once` call that has returned, and so must never run again."""
-    has_partial_record = call.items is not None and call.items.is_recorded
+    has_partial_record = call.stream is not None and call.stream.has_partial_record
     is_returned_once_call = call.once_fingerprint is not None and ending.failure is None
     return earlier is not None or has_partial_record or is_returned_once_call
 

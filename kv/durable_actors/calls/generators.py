@@ -1,9 +1,14 @@
 """Turns the coroutine that runs a durable actor's call into a generator, for methods that `yield`.
 
-Every call runs as one coroutine (instance.py). But if the user's method is a generator, Ray expects a generator. So the
-coroutine runs `reply = await emit(item)` for each item, and `SyncItems` or `AsyncItems` drives the coroutine and yields
-`item`. The reply is the value that the consumer sends, or the exception that it throws in, held in a `BodyEnding`. In
-this file, a `BodyEnding` is any value or exception that is passed on, and not only the end of a method.
+Every call runs as one coroutine (instance.py). But if the user's method is a generator, Ray expects a generator. So
+`SyncItems` or `AsyncItems` drives the coroutine. For a method that yields "a" and returns:
+
+    the consumer calls   the coroutine                                    the consumer gets
+    `next(stream)`       starts, and suspends in `await emit("a")`        "a"
+    `next(stream)`       gets a *reply* from `emit`, and ends the call    `StopIteration`
+
+The reply is the value that the consumer sends, here None, or the exception that it throws in. A `BodyEnding` holds
+either, as it holds the result or the exception of a method.
 
 Context variables say to which call the running code belongs (scheduling/scheduler.py). So the coroutine runs in a
 context of its own. Otherwise the consumer's code between two items would count as part of the call.
@@ -33,19 +38,19 @@ def emit(item: Any) -> Generator[Any, BodyEnding, BodyEnding]:
     return (yield _Emitted(item))
 
 
-_SUSPENDED: Final[set[object]] = set()
+_WAITING_IN_EMIT: Final[set[object]] = set()
 """Keeps the coroutines alive that wait in `emit`. If a consumer drops a stream, the garbage collector must close only
 the generator, which then ends the call in the regular way. It must not close the call's coroutine first."""
-_COLLECTING: Final[set[int]] = set()
+_COLLECTING_THREADS: Final[set[int]] = set()
 """The id of the thread in which the garbage collector is running, if any."""
 
 
 def _note_collection(phase: str, _: object) -> None:
     """The garbage collector calls this when it starts and when it stops."""
     if phase == "start":
-        _COLLECTING.add(threading.get_ident())
+        _COLLECTING_THREADS.add(threading.get_ident())
     else:
-        _COLLECTING.discard(threading.get_ident())
+        _COLLECTING_THREADS.discard(threading.get_ident())
 
 
 class _Driver:
@@ -56,12 +61,12 @@ class _Driver:
         self._context = copy_context()
         self._has_begun = False
 
-    def _reply(self, reply: BodyEnding) -> Any:
+    def _resume_with(self, reply: BodyEnding) -> Any:
         """Resumes the coroutine with `reply` as the result of its `emit`, or starts it. Returns the next `_Emitted`,
         the call's `BodyEnding`, or what the coroutine awaits."""
         sent = reply if self._has_begun else None  # Python starts a coroutine with `send(None)`
         self._has_begun = True
-        _SUSPENDED.discard(self._coroutine)
+        _WAITING_IN_EMIT.discard(self._coroutine)
         return self._step(BodyEnding(sent))
 
     def _step(self, given: BodyEnding) -> Any:
@@ -72,7 +77,7 @@ class _Driver:
         except StopIteration as end:
             return end.value
         if isinstance(outcome, _Emitted):
-            _SUSPENDED.add(self._coroutine)
+            _WAITING_IN_EMIT.add(self._coroutine)
         return outcome
 
 
@@ -84,7 +89,7 @@ class SyncItems(_Driver):
             gc.callbacks.append(_note_collection)
         reply = BodyEnding()
         while True:
-            outcome = self._reply(reply)
+            outcome = self._resume_with(reply)
             if not isinstance(outcome, _Emitted):
                 return outcome.unwrap()  # the call has ended
             try:
@@ -95,8 +100,10 @@ class SyncItems(_Driver):
                     raise
                 # The garbage collector is closing this generator, and may have interrupted code that holds the actor's
                 # mutex. The call needs that mutex to end, so it ends in another thread.
-                if threading.get_ident() in _COLLECTING:
-                    threading.Thread(target=self._reply, args=(reply,), name="kv-durable-close", daemon=True).start()
+                if threading.get_ident() in _COLLECTING_THREADS:
+                    threading.Thread(
+                        target=self._resume_with, args=(reply,), name="kv-durable-close", daemon=True
+                    ).start()
                     raise
 
 
@@ -118,7 +125,7 @@ class AsyncItems(_Driver):
     def _next(self, reply: BodyEnding) -> Generator[Any, None, Any]:
         """Runs the coroutine up to its next item. Whatever else the coroutine awaits is passed up to the asyncio
         task."""
-        outcome = self._reply(reply)
+        outcome = self._resume_with(reply)
         while not isinstance(outcome, _Emitted | BodyEnding):
             try:
                 given = BodyEnding((yield outcome))

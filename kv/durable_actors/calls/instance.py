@@ -1,22 +1,21 @@
 """Serves a durable actor's call: runs the method, queues its changes as a *checkpoint*, and answers after the commit.
 
-An *instance* is one durable actor in one process. A call's *ending* is its result or exception. For example, methods.py
-sends `counter.add.remote(1)` here, and the call passes through these methods:
+An *instance* is one durable actor in one process. For example, methods.py sends `counter.add.remote(1)` here, and the
+call passes through these methods:
 
-1. `_admit` gives the call its id. A repeat of a call that is still open waits for that call.
-2. `_attempt` acquires the actor's mutex, and asks decision.py. If the id has a *record*, the stored ending of an
-   earlier run, the call gets that ending. Otherwise the body of `add` runs, and a *dirty check* pickles the attributes
-   to find the changes. Either way, a checkpoint is queued, and the mutex is released.
-3. `_commit` waits until the checkpoint is committed, and then the ending leaves.
+1. `_identify_and_call` gives the call its id. A repeat of a call that has not ended yet waits for that call.
+2. `_attempt` acquires the actor's mutex, and asks decision.py. If the id has a record, the call gets the recorded
+   ending. Otherwise the *body* of `add` runs, which is the user's own code, and a dirty check finds its changes. Either
+   way, a checkpoint is queued, and the mutex is released.
+3. `_wait_for_commit` waits until the checkpoint is committed, and then the ending leaves.
 
-If a checkpoint cannot be committed, the instance discards the user's object, and builds a new one from the store
-(lifecycle.py). `_call` then repeats steps 2 and 3 for each call that was not at fault. An async call may have some of
-its changes in an earlier commit, with a *partial* record, and then runs again only if it is `kv.resumable`.
+`_call` repeats steps 2 and 3 if necessary. Suppose that call A has queued a checkpoint, and that call B has run on top
+of A's changes. A full store then rejects A's checkpoint:
 
-In the code, `live` is the `LiveObject` that holds the user's object (commit/live.py), `waiter` is the way in which the
-call waits (scheduling/waiting.py), and `measured` collects the call's metrics. A method's body is the user's own code.
-`hooks` has the steps in which an entity's call differs (hooks.py). A process *owns* the state while the head key is
-as that process has last seen it. A call is *open* from its arrival to its end.
+- The user's object is discarded, which undoes both calls.
+- A is at fault, and raises `StoreFull`.
+- B runs again, on a new object that is built from the store (lifecycle.py). But if B is async, an earlier commit may
+  hold some of its changes. B then runs again only if it is `kv.resumable`.
 
 The file also rejects a *poison* call: one that has killed the process too often (`_poison_error`, `counting_deaths`).
 
@@ -43,7 +42,7 @@ from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
 from raft_actors.kv.durable_actors.records import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, StreamItems
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, StreamProgress
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding, is_a_crash, replay
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
@@ -53,6 +52,9 @@ from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
+
+_CANCELLATIONS_AND_EXITS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
+"""A call that ends with one of these never runs again."""
 
 
 class DurableInstance(ObjectLifecycle):
@@ -75,16 +77,17 @@ class DurableInstance(ObjectLifecycle):
         method: Method,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        items: StreamItems | None = None,
+        stream: StreamProgress | None = None,
         hooks: CallHooks = ACTOR_HOOKS,
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor.
 
-        `items`: given only for a *stream*, which is the call of a generator method."""
+        `stream`: given only for the call of a generator method. `hooks`: the steps in which an entity's call
+        differs."""
         measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
             self._dependencies.before_call()
-            ending = await self._admit(waiter, method, (args, kwargs), items, measured, hooks)
+            ending = await self._identify_and_call(waiter, method, (args, kwargs), stream, measured, hooks)
         except BaseException as failure:
             measured.failed(failure)
             if isinstance(failure, Exception):
@@ -94,12 +97,33 @@ class DurableInstance(ObjectLifecycle):
         hooks.before_answer(ending)
         return ending
 
-    async def _admit(
+    async def stream(
+        self,
+        waiter: CallWaiter,
+        method: Method,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        hooks: CallHooks = ACTOR_HOOKS,
+    ) -> BodyEnding:
+        """Runs a generator method as one call, and hands each item to `emit` (generators.py). Returns the ending."""
+        stream = StreamProgress()
+        try:
+            ending = await self.call(waiter, method, args, kwargs, stream, hooks)
+        except Exception as failure:
+            ending = BodyEnding(failure=failure)
+        # Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry,
+        # even an error, and the caller would see a normal end. So the error has to fail the whole Ray task.
+        may_follow_items = not stream.is_first_run and hooks.call_id(self.process, method) is not None
+        if may_follow_items and isinstance(ending.failure, Exception):
+            return BodyEnding(failure=self.process.failed_stream(ending.failure))
+        return ending
+
+    async def _identify_and_call(
         self,
         waiter: CallWaiter,
         method: Method,
         arguments: Arguments,
-        items: StreamItems | None,
+        stream: StreamProgress | None,
         measured: CallEvents,
         hooks: CallHooks,
     ) -> BodyEnding:
@@ -107,11 +131,11 @@ class DurableInstance(ObjectLifecycle):
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
             once_id, fingerprint = identify(method, *arguments)
-            call = ActorCall(name, once_id, fingerprint, method, items=None, measured=measured)
+            call = ActorCall(name, once_id, fingerprint, method, stream=None, measured=measured)
             measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments, hooks)
         call_id = None if method.is_delivery else hooks.call_id(self.process, method)
-        call = ActorCall(name, call_id, None, method, items, measured)
+        call = ActorCall(name, call_id, None, method, stream, measured)
         measured.identified(call.id, is_once=False)
         # A repeat must not run while its first run is open. Two kinds of call need no latch for that: a call without an
         # id has no repeats, and a call that keeps the mutex to its end makes its repeat wait for the mutex.
@@ -130,44 +154,6 @@ class DurableInstance(ObjectLifecycle):
         finally:
             self._open_calls.pop(call.id).open()
 
-    async def stream(
-        self,
-        waiter: CallWaiter,
-        method: Method,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        hooks: CallHooks = ACTOR_HOOKS,
-    ) -> BodyEnding:
-        """Runs a generator method as one call, and hands each item to `emit` (generators.py). Returns the ending."""
-        items = StreamItems()
-        try:
-            ending = await self.call(waiter, method, args, kwargs, items, hooks)
-        except Exception as failure:
-            ending = BodyEnding(failure=failure)
-        # Suppose that the caller got five items before a crash. Ray then drops the first five results of the retry,
-        # even an error, and the caller would see a normal end. So the error has to fail the whole Ray task.
-        may_follow_items = not items.is_first_run and hooks.call_id(self.process, method) is not None
-        if may_follow_items and isinstance(ending.failure, Exception):
-            return BodyEnding(failure=self.process.failed_stream(ending.failure))
-        return ending
-
-    @contextlib.contextmanager
-    def counting_deaths(self, name: str, *, is_stream: bool) -> Iterator[None]:
-        """Protects the actor from code that Ray runs outside any durable call, such as a static method.
-
-        If that code kills the process, Ray would retry it forever. So the code is noted in the crash history like a
-        call, and this block raises once the code has killed the process too often (start/crashes.py)."""
-        call = ActorCall(f"{self._class_name}.{name}")
-        poison = self._poison_error(call, name, has_progress=False)
-        if poison is not None:
-            if is_stream:
-                raise self.process.failed_stream(poison)
-            raise poison
-        try:
-            yield
-        finally:
-            call.close()
-
     async def _call(
         self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments, hooks: CallHooks
     ) -> BodyEnding:
@@ -177,51 +163,53 @@ class DurableInstance(ObjectLifecycle):
         1. The caller has cancelled the call, or the actor exits: that exception is the ending.
         2. The call is a repeat of a committed call, and only the check that this process still owns the state has
            failed, as in an outage: the recorded ending is returned.
-        3. The committer has blamed this call (`call.failure`), or the call is a stream that has sent an item: the call
-           raises. But for a resumable call with a committed part, if the store is down or gone, case 4
-           applies.
-        4. The call was undone through no fault of its own: the next pass runs it on a new object."""
-        next_arguments: Arguments | None = arguments
+        3. A `kv.send` or `kv.enqueue` of the method has failed, and nothing of the call is committed: the ending is
+           that error, with the method's traceback.
+        4. The committer has blamed this call (`call.failure`), or the call is a stream that has sent an item: the call
+           raises. A store that is down or gone is not held against a resumable call with a committed part.
+        5. The call was undone through no fault of its own: the next pass runs it on a new object."""
+        spare_arguments: Arguments | None = arguments
         """The arguments for the next run of the body. None: they could not be copied, so the body cannot run again."""
         while True:
             if method.is_resumable:
                 live = await self.ready_to_resume(waiter, call, hooks)
             else:
                 live = await self.ready(waiter, call, hooks)
-            given = next_arguments
-            next_arguments = self._prepare(live, method, call, given)
-            ending, checkpoint = await self._attempt(waiter, live, method, call, given, hooks)
-            if await self._commit(waiter, live, call, checkpoint, hooks):
+            run_arguments = spare_arguments
+            spare_arguments = self._prepare_run(live, method, call, run_arguments)
+            ending, checkpoint = await self._attempt(waiter, live, method, call, run_arguments, hooks)
+            if await self._wait_for_commit(waiter, live, call, checkpoint, hooks):
                 if ending.failure is not None and self.process.retries_exceptions:
                     _note_raised(live, call)
                 self._crashes.note_answer(call)
                 return ending
             # The checkpoint was not committed. `call.failure` is set if this call has to report the cause.
             with call.reading_failure():
-                if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
+                if isinstance(ending.failure, _CANCELLATIONS_AND_EXITS) and not live.scheduler.has_cancelled(call):
                     return ending  # case 1: stopped from outside, and not because its object was discarded
                 if call.failure is not None and call.commit.has_part and not call.stage.has_run:
                     return ending  # case 2: a repeat of a committed call must not fail as not done
                 if live.is_outgoing_error(call.failure) and not call.has_committed_part:
-                    # `kv.send` or `kv.enqueue` has failed. The ending is that same error, with the method's traceback.
-                    return ending
+                    return ending  # case 3
                 resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
                 is_blamed = call.failure is not None and not resumes
                 if is_blamed or call.has_sent_items:
-                    raise _final_error(call)  # case 3
-            # Case 4.
+                    raise _final_error(call)  # case 4
+            # Case 5.
             if not call.stage.has_run:
-                next_arguments = given  # the body has not touched them
+                spare_arguments = run_arguments  # the body has not touched them
             call = call.next_run()
 
-    def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
-        """Returns a copy of the arguments, in case the call has to run again, because the body may change the `given`
-        ones. Returns None if no copy is possible. Write-behind extends this method."""
-        if given is None:
+    def _prepare_run(
+        self, live: LiveObject, method: Method, call: ActorCall, run_arguments: Arguments | None
+    ) -> Arguments | None:
+        """Returns a copy of the arguments, in case the call has to run again, because the body may change
+        `run_arguments`. Returns None if no copy is possible. Write-behind extends this method."""
+        if run_arguments is None:
             return None
-        return copy_arguments(given, may_pickle=method.is_resumable)
+        return copy_arguments(run_arguments, may_pickle=method.is_resumable)
 
-    async def _commit(
+    async def _wait_for_commit(
         self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
     ) -> bool:
         """Waits for the call's last checkpoint, and returns whether it was committed. Either way, `call.commit` then
@@ -256,9 +244,9 @@ class DurableInstance(ObjectLifecycle):
             await _begin_first_step(waiter, live, call)
             try:
                 record = None
-                is_committed = False
+                is_record_committed = False
                 if call.id is not None:
-                    record, is_committed = live.find(call.id)
+                    record, is_record_committed = live.find(call.id)
                 if live.is_discarded:
                     return BodyEnding(), live.checkpoint(call)  # cannot commit, so no caller sees this empty ending
                 if record is None:
@@ -269,8 +257,8 @@ class DurableInstance(ObjectLifecycle):
                 decision = decide(call, record, loss, has_arguments=arguments is not None)
                 if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
-                if is_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
-                    call.note_committed()  # sets `call.commit.has_part`, for cases 2 and 3 of `_call`
+                if is_record_committed and (isinstance(decision, ReplayRecord) or decision.resumes):
+                    call.note_committed()  # sets `call.commit.has_part`, for cases 2 to 4 of `_call`
                 if isinstance(decision, ReplayRecord):
                     return _replayed(live, method, call, decision.record)
                 poison = self._poison_error(call, method.name, has_progress=record is not None)
@@ -282,7 +270,7 @@ class DurableInstance(ObjectLifecycle):
                 hooks.before_body(live, call)
                 ending = await self._run_body(waiter, live, method, call, arguments, record)
                 objection = live.objection_to_answer(call)  # such as that another call is deleting the entity
-                if objection is not None and not isinstance(ending.failure, _STOPS):
+                if objection is not None and not isinstance(ending.failure, _CANCELLATIONS_AND_EXITS):
                     ending = BodyEnding(failure=objection)
                 must_record = needs_record(call, record, ending)
                 return ending, live.end_call(
@@ -295,13 +283,6 @@ class DurableInstance(ObjectLifecycle):
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """Called before a call that has no record. Write-behind raises `ChangesLost` here, if answered calls were
         lost."""
-
-    def _poison_error(self, call: ActorCall, name: str, *, has_progress: bool) -> Exception | None:
-        """Returns an error if this call has killed the process too often. Otherwise lets the crash history note that
-        the body begins (start/crashes.py). `has_progress`: whether an earlier run of the call has left a record."""
-        if not self._crashes.is_restarted:
-            return None
-        return self._crashes.before_body(call, name, has_progress=has_progress)
 
     async def _run_body(
         self,
@@ -350,9 +331,31 @@ class DurableInstance(ObjectLifecycle):
             call.measured.body_ended()
         return BodyEnding(result).copy()
 
+    # -- poison calls --------------------------------------------------------------------------------------------------
 
-_STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
-"""A call that ends with one of these never runs again."""
+    def _poison_error(self, call: ActorCall, name: str, *, has_progress: bool) -> Exception | None:
+        """Returns an error if this call has killed the process too often. Otherwise lets the crash history note that
+        the body begins (start/crashes.py). `has_progress`: whether an earlier run of the call has left a record."""
+        if not self._crashes.is_restarted:
+            return None
+        return self._crashes.before_body(call, name, has_progress=has_progress)
+
+    @contextlib.contextmanager
+    def counting_deaths(self, name: str, *, is_stream: bool) -> Iterator[None]:
+        """Protects the actor from code that Ray runs outside any durable call, such as a static method.
+
+        If that code kills the process, Ray would retry it forever. So the code is noted in the crash history like a
+        call, and this block raises once the code has killed the process too often (start/crashes.py)."""
+        call = ActorCall(f"{self._class_name}.{name}")
+        poison = self._poison_error(call, name, has_progress=False)
+        if poison is not None:
+            if is_stream:
+                raise self.process.failed_stream(poison)
+            raise poison
+        try:
+            yield
+        finally:
+            call.close()
 
 
 async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCall) -> None:

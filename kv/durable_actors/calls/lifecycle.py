@@ -68,7 +68,16 @@ class _Outage(NamedTuple):
 
 
 class ObjectLifecycle:
-    """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
+    """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe.
+
+    What `ready` does for a call depends on the first of these states that applies:
+
+        state                             the call
+        `live` is set and not discarded   runs on `live`
+        `rejection` is set                raises that error
+        `_start_failure` is set           raises that error, until the process restarts (`_restart_if_resources_remain`)
+        `live` is None or discarded       builds an object
+    """
 
     def __init__(self, construction: Construction, settings: DurableSettings, dependencies: Dependencies) -> None:
         self.live: LiveObject | None = None
@@ -85,12 +94,12 @@ class ObjectLifecycle:
         self._monitor = ActorMonitor(settings, self.process, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         """Lets one call at a time build an object."""
-        self._outage: _Outage | None = None
+        self._last_outage: _Outage | None = None
         """The last build that has met an outage."""
         self._start_failure: Exception | None = None
         """Why the start has failed. After `start`, this stays set only if `__init__` has left threads, tasks or child
         actors behind, so that another try needs a new process."""
-        self._first_raised_s: float | None = None
+        self._start_failure_raised_s: float | None = None
         """When a call first got `_start_failure`, by the monotonic clock."""
         self.rejection: Exception | None = None
         """Set if the actor has ended because its class may not use the stored state. The process may live for a few
@@ -102,6 +111,8 @@ class ObjectLifecycle:
         compares this version with that of an entity's deletion, to see whether the loaded state is the deleted one."""
         current = self._builder.current
         return 0 if current is None else current.head_version
+
+    # -- the start and the end -----------------------------------------------------------------------------------------
 
     async def start(self, waiter: CallWaiter) -> None:
         """Builds the first object. Ray never restarts an actor whose constructor has raised, so most failures are not
@@ -121,7 +132,7 @@ class ObjectLifecycle:
             self._report_start()
         await self._crashes.before_start(waiter)
         try:
-            await self._build(waiter, ACTOR_HOOKS, waits=True)
+            await self._build(waiter, ACTOR_HOOKS, waits_for_store=True)
         except StateRejected as rejection:
             self._report_start(rejection)
             raise rejection.with_traceback(None) from None  # the message says it all
@@ -163,6 +174,8 @@ class ObjectLifecycle:
         """Reports a restart or a failed start, so that an operator can see it (monitoring/monitor.py)."""
         self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, failure)
 
+    # -- an object for a call ------------------------------------------------------------------------------------------
+
     async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns an object that is not discarded, and builds one for this call if necessary."""
         if self.live is not None and not self.live.is_discarded:
@@ -176,16 +189,19 @@ class ObjectLifecycle:
                     return old  # another call has built it while this call waited
                 await old.committer.drain(waiter)  # the load must follow the discarded object's last commit
             may_have_run = self._may_have_run(call)
-            # Suppose that the store is down, and that an earlier run of this call may be committed. Only the stored
-            # records can tell, so the build waits until the store is back (`waits`).
-            # The exception is the call that builds an entity's first object. No records are loaded yet, so every such
-            # call may be a repeat, but few are. That call gives up after `timeout_s`, with an unknown outcome.
+            # If the store is down, there are three cases:
+            # - The call cannot have run before: the build gives up after `timeout_s`.
+            # - An earlier run may be committed: only the stored records can tell, so the build waits for the store.
+            # - The call builds an entity's first object: no records are loaded yet, so every such call may be a repeat,
+            #   but few are. The build gives up after `timeout_s`, and the call's outcome is unknown.
             is_first_object_of_entity = not self._has_started and old is None
-            waits = may_have_run and not is_first_object_of_entity
-            if not waits and self._outage is not None and self._outage.failed_s > arrived_s:
+            waits_for_store = may_have_run and not is_first_object_of_entity
+            if not waits_for_store and self._last_outage is not None and self._last_outage.failed_s > arrived_s:
                 # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
-                raise own_copy(self._outage.error)
-            return await self._build_for_a_call(waiter, hooks, may_have_run=may_have_run, waits=waits)
+                raise own_copy(self._last_outage.error)
+            return await self._build_for_a_call(
+                waiter, hooks, may_have_run=may_have_run, waits_for_store=waits_for_store
+            )
         finally:
             self._build_mutex.release()
 
@@ -228,20 +244,20 @@ class ObjectLifecycle:
         return has_committed_record
 
     async def _build_for_a_call(
-        self, waiter: CallWaiter, hooks: CallHooks, *, may_have_run: bool, waits: bool
+        self, waiter: CallWaiter, hooks: CallHooks, *, may_have_run: bool, waits_for_store: bool
     ) -> LiveObject:
         """Builds an object, and turns a failure into the error that the call gets. If the call `may_have_run`, that
-        error has an unknown outcome. `waits`: whether to wait through any outage of the store."""
+        error has an unknown outcome. `waits_for_store`: whether to wait through any outage of the store."""
         try:
             if self.rejection is not None:
                 raise own_copy(self.rejection)
             try:
-                return await self._build(waiter, hooks, waits=waits)
+                return await self._build(waiter, hooks, waits_for_store=waits_for_store)
             except StateRejected as rejection:
                 self._end_as_rejected(rejection)
                 raise own_copy(rejection) from None
             except ClassFailed as failed:
-                self._restart_if_stuck(failed.failure)
+                self._restart_if_init_cannot_rerun(failed.failure)
                 raise failed.failure from failed.failure.__cause__
         except Exception as failure:
             if isinstance(failure.__context__, ClassFailed):  # a reference cycle, which would keep the failed object
@@ -252,8 +268,8 @@ class ObjectLifecycle:
                 raise
             if may_have_run:
                 note_unknown_outcome(failure)
-            if not waits and isinstance(failure, OUTAGES):
-                self._outage = _Outage(time.monotonic(), own_copy(failure))
+            if not waits_for_store and isinstance(failure, OUTAGES):
+                self._last_outage = _Outage(time.monotonic(), own_copy(failure))
             raise
 
     def _end_as_rejected(self, rejection: StateRejected) -> None:
@@ -263,12 +279,14 @@ class ObjectLifecycle:
         self._report_start(rejection)
         self.process.end()
 
-    def _restart_if_stuck(self, failure: BaseException) -> None:
+    def _restart_if_init_cannot_rerun(self, failure: BaseException) -> None:
         """Restarts the process if `__init__` has worked once and now fails. The discarded object may still have a port
         or memory that `__init__` needs, and only a new process frees those."""
         if self.live is not None and not isinstance(failure, RaftActorsError) and self.process.will_restart():
             LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
             self._crashes.exit_as_planned()
+
+    # -- each build ----------------------------------------------------------------------------------------------------
 
     async def _before_init(self, hooks: CallHooks, waiter: CallWaiter) -> None:
         """The builder awaits this before each run of the user's `__init__`."""
@@ -294,9 +312,9 @@ class ObjectLifecycle:
         if self._start_failure is not None:
             # Give the calls the error for a while first. The next start may fail in the same way, and with immediate
             # restarts no call would ever be answered.
-            if self._first_raised_s is None:
-                self._first_raised_s = time.monotonic()
-            if not will_restart or time.monotonic() < self._first_raised_s + FAILED_START_S:
+            if self._start_failure_raised_s is None:
+                self._start_failure_raised_s = time.monotonic()
+            if not will_restart or time.monotonic() < self._start_failure_raised_s + FAILED_START_S:
                 raise own_copy(self._start_failure).with_traceback(None)
         if not will_restart:
             raise DurableActorError(
@@ -316,12 +334,14 @@ class ObjectLifecycle:
         """From now on, calls run on this object. Write-behind extends this method."""
         self.live = live
 
-    async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits: bool) -> LiveObject:
+    async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits_for_store: bool) -> LiveObject:
         """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor."""
         old = self.live
         instance = weakref.ref(self)
         before_init = partial(self._before_init, hooks)
-        live = await self._builder.build(waiter, lambda live: _discard(live, instance), before_init, waits=waits)
+        live = await self._builder.build(
+            waiter, lambda live: _discard(live, instance), before_init, waits=waits_for_store
+        )
         self._adopt(live)
         if self._builder.is_closed:  # during the build
             live.committer.close()

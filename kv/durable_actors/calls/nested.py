@@ -1,12 +1,8 @@
-"""Runs what a durable actor's own code invokes: its other methods, `kv.atomic` blocks, `kv.enqueue` and `kv.send`.
+"""Runs what a durable actor's own code invokes: its other methods, `kv.enqueue` and `kv.send`.
 
 For example, `transfer` invokes `self.withdraw(5)`. That is no new call and has no commit of its own: the changes are
 committed with those of `transfer`. The decorators of `withdraw` still apply. With `@kv.exclusive`, `withdraw` keeps the
 actor's mutex until it returns (a *hold*), and with `@kv.once` a repeated id returns the recorded result.
-
-*Background work* is code that belongs to no open call, such as a task that outlives one. It commits with `kv.atomic`:
-`AtomicBlock` takes the mutex, and commits when the block ends. Code that has the mutex already, such as a sync method,
-gets an `InnerBlock` instead.
 
 `enqueue` serves `kv.enqueue` and `kv.send`: it adds the queue item or the message to the changes of the running code.
 """
@@ -21,15 +17,11 @@ from typing import Any
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.calls.progress import commit_block
-from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
-from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
-from raft_actors.kv.durable_actors.scheduling.call_errors import undone
-from raft_actors.kv.durable_actors.scheduling.endings import ENDINGS, BodyEnding, replay
+from raft_actors.kv.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding, replay
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -73,7 +65,8 @@ async def begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> context
 
 @contextlib.contextmanager
 def _counting_open_block(call: ActorCall) -> Iterator[None]:
-    """While the count is above 0, a new `InnerBlock` does not commit, and a generator must not yield (streams.py)."""
+    """While the count is above 0, a new `kv.atomic` block does not commit, and a generator must not yield
+    (streams.py)."""
     call.open_blocks += 1
     try:
         yield
@@ -87,7 +80,7 @@ async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwarg
         if method.is_async:
             return BodyEnding(await result)
         return BodyEnding(result)
-    except ENDINGS as failure:
+    except REGULAR_EXCEPTIONS as failure:
         return BodyEnding(failure=failure)
 
 
@@ -160,91 +153,3 @@ async def enqueue(live: LiveObject, build: Callable[[], Outgoing], name: str) ->
     except RaftActorsError as failure:
         live.outgoing_errors.add(failure)
         raise
-
-
-class InnerBlock:
-    """One use of `with kv.atomic` by code that has the mutex already.
-
-    In a sync method with `@kv.resumable`, such as a loop with one block for each file, the end of the outermost block
-    commits (progress.py). Any other `InnerBlock` commits nothing: its changes are committed with those of the
-    surrounding call or block."""
-
-    def __init__(self, live: LiveObject) -> None:
-        self._live = live
-        call = live.scheduler.call
-        self._call = call
-        is_sync_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
-        is_outermost_in_body = call.stage.has_run and not call.open_blocks
-        self._commits = is_sync_resumable and is_outermost_in_body and live.scheduler.is_step_thread()
-        """Whether this is the outermost block in the body of a sync resumable call, in that body's own thread."""
-        if self._commits:
-            call.has_blocks = True
-        call.open_blocks += 1
-
-    async def end(self, failure: BaseException | None) -> None:
-        """Ends the block, and commits if it is the outermost block of a sync resumable call. Raises `ObjectDiscarded`.
-
-        `failure`: the exception with which the block has ended, if any. The block commits after an `Exception` too,
-        unless that is an error of `kv.send` or `kv.enqueue`. It does not commit after other exceptions, such as
-        Ctrl-C."""
-        try:
-            may_commit = isinstance(failure, Exception | None) and not self._live.is_outgoing_error(failure)
-            if self._commits and self._call.is_open and may_commit:
-                await commit_block(self._live, self._call)
-        finally:
-            self._call.open_blocks -= 1
-
-
-class AtomicBlock:
-    """One use of `kv.atomic` that takes the actor's mutex, keeps the mutex to the block's end, and then commits."""
-
-    _hold: contextlib.ExitStack
-
-    def __init__(self, live: LiveObject, waiter: CallWaiter, name: str) -> None:
-        """`name`: the function that contains the block."""
-        self._live = live
-        self._waiter = waiter
-        self._name = name
-
-    async def begin(self) -> None:
-        """Takes the mutex. Raises `Conflict` if the object is discarded."""
-        self._hold = await begin_hold(self._live, self._waiter, self._name)
-        self._live.scheduler.call.has_blocks = True
-        if self._live.is_discarded:
-            self._hold.close()
-            raise undone(is_in_doubt=False)
-
-    async def end(self, failure: BaseException | None) -> None:
-        """Ends the hold, and commits the block. `failure`: the exception with which the block has ended, if any.
-
-        - No exception, or an ordinary one: a failed commit raises the store's error, or `Conflict`.
-        - A cancellation, Ctrl-C or an exit: the block commits too, but a failed commit does not hide that exception.
-        - An error of `kv.send` or `kv.enqueue`: no commit. The changes of background work are undone at once. Those of
-          a call are undone at the call's end, unless the call catches the error.
-        - Anything else, such as `GeneratorExit`: the block makes no commit."""
-        block = ActorCall(self._name)  # stands for the block: a failed commit can leave its error in `block.failure`
-        with self._hold:
-            if failure is not None and not isinstance(failure, ENDINGS):
-                return
-            if isinstance(failure, Exception) and self._live.is_outgoing_error(failure):
-                call = self._live.scheduler.call
-                if call.is_background:
-                    self._live.undo(call, failure)
-                return
-            # To save a lock, a dirty check has to know which tasks are inside an `async with` of that lock
-            # (state/objects/primitives.py). Python shows that only for a suspended task. So this task suspends, and a
-            # new task runs the dirty check.
-            if isinstance(self._waiter, Suspending):
-                checkpoint = await asyncio.create_task(self._checkpoint(block))
-            else:
-                checkpoint = await self._checkpoint(block)
-        with block.reading_failure(), self._live.scheduler.call.in_phase(COMMIT):
-            is_committed = await self._live.committer.wait(self._waiter, checkpoint)
-            if not is_committed and isinstance(failure, Exception | None):
-                call = self._live.scheduler.call
-                raise block.failure or call.failure or undone(is_in_doubt=call.commit.is_in_doubt)
-
-    async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
-        self._live.find_changes(block)
-        # In a resumable call, a block without changes does not ask the store, so an outage cannot end the loop there.
-        return self._live.checkpoint(block, skips_owner_check=self._live.scheduler.call.is_resumable)

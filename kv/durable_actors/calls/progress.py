@@ -27,7 +27,7 @@ class ObjectDiscarded(BaseException):
 
 
 async def commit_block(live: LiveObject, call: ActorCall) -> None:
-    """Commits what a sync resumable call has changed so far. nested.py calls this at the end of an outermost
+    """Commits what a sync resumable call has changed so far. atomic_blocks.py calls this at the end of an outermost
     `kv.atomic` block. Raises `ObjectDiscarded` if the object can commit nothing more."""
     # If the store is down, the `ActorCall` that waits for the checkpoint gets the error. So `block` waits in place of
     # the resumable call, which can then run again once the store is back.

@@ -22,10 +22,10 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.endings import ENDINGS, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
-COMPARE_EVERY_S: Final = 1.0
+OWNER_CHECK_EVERY_S: Final = 1.0
 """Seconds after which a stream that changes nothing checks again that no later actor has taken the state."""
 
 
@@ -35,21 +35,21 @@ class StreamBody:
 
     def __init__(self, live: LiveObject, waiter: CallWaiter, call: ActorCall, generator: Any) -> None:
         assert call.method is not None
-        assert call.items is not None
+        assert call.stream is not None
         self._live = live
         self._waiter = waiter
         self._call = call
         self._generator = generator
         self._method = call.method
-        self._items = call.items
-        self._compare_at_s = 0.0
+        self._progress = call.stream
+        self._next_owner_check_s = 0.0
         """From this time on, by the monotonic clock, the next item checks that this process still owns the state."""
 
     async def run(self) -> BodyEnding:
         """Delivers all items, and returns the generator's result. If the consumer closes the stream early, the returned
         ending holds the `GeneratorExit`. An exception of the generator is raised."""
         self._live.scheduler.generators[self._call] = self._generator
-        self._items.is_recorded = False  # if an earlier run was undone, so was its partial record
+        self._progress.has_partial_record = False  # if an earlier run was undone, so was its partial record
         try:
             reply = BodyEnding()
             while not isinstance(reply.failure, GeneratorExit):
@@ -62,8 +62,8 @@ class StreamBody:
                 except (StopIteration, StopAsyncIteration) as end:
                     return BodyEnding(getattr(end, "value", None))  # an async generator returns no value
                 try:
-                    reply = await self._deliver(item)
-                except ENDINGS:
+                    reply = await self._commit_and_emit(item)
+                except REGULAR_EXCEPTIONS:
                     await self._close()
                     raise
             await self._close()
@@ -71,7 +71,7 @@ class StreamBody:
         finally:
             del self._live.scheduler.generators[self._call]
 
-    async def _deliver(self, item: Any) -> BodyEnding:
+    async def _commit_and_emit(self, item: Any) -> BodyEnding:
         """Commits the state that the item shows, hands the item over, and returns the consumer's reply: the value that
         the consumer sends into the generator, or the exception that it throws in."""
         live = self._live
@@ -95,7 +95,7 @@ class StreamBody:
             with call.in_phase(COMMIT):
                 may_send = checkpoint is None or await live.committer.wait(self._waiter, checkpoint)
             if may_send:
-                self._items.has_sent = True
+                self._progress.has_sent_item = True
                 with call.in_phase(WAIT):
                     reply = await emit(item)
         if reply is None:
@@ -112,18 +112,20 @@ class StreamBody:
         call = self._call
         # Only the first item needs the partial record. A call without an id is never repeated, and a `kv.resumable` or
         # `kv.stale` generator promises that a second run yields the same items.
-        needs_record = call.id is not None and not self._items.has_sent and not self._method.may_run_again_after_items
+        needs_record = (
+            call.id is not None and not self._progress.has_sent_item and not self._method.may_run_again_after_items
+        )
         if needs_record:
-            self._items.is_recorded = True
+            self._progress.has_partial_record = True
             live.add_partial_record(call)
         live.find_changes(call)
         if needs_record and not call.has_changed:
-            call.is_recorded_unchanged = True
+            call.begins_with_record_only = True
 
         # From time to time, even an item without changes compares the head key, to see if this process owns the state.
-        skips_owner_check = self._method.is_stale or time.monotonic() < self._compare_at_s
+        skips_owner_check = self._method.is_stale or time.monotonic() < self._next_owner_check_s
         if not skips_owner_check:
-            self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
+            self._next_owner_check_s = time.monotonic() + OWNER_CHECK_EVERY_S
 
         if not needs_record and live.may_send_uncommitted(call, skips_owner_check=skips_owner_check):
             return None

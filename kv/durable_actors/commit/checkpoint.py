@@ -73,7 +73,7 @@ class StateCheckpoint:
         if self.changes:
             return True
         for author in self.authors:
-            is_reading_stream = author.items is not None and not author.has_changed
+            is_reading_stream = author.stream is not None and not author.has_changed
             if not author.is_timer and not is_reading_stream:
                 return True
         return False

@@ -25,6 +25,8 @@ Deciding whether a message takes effect:
 
 - delivery.py: runs the method and deletes the key in one commit, or stores the failed attempt.
 - lock_waits.py: cancels a message's method that would wait for ever for an `asyncio.Lock`.
+- blocked_calls.py: warns of a method that keeps other calls waiting.
+- error_text.py: the text that is stored for a method's exception.
 
 For callers:
 

@@ -11,8 +11,12 @@ its key is stored. The delivery takes these steps while it holds the target's mu
 3. Run the method, and delete the key in the same checkpoint as the method's changes. Their commit requires that the key
    still has that version, because an operator may remove the message meanwhile.
 
-Step 1 has to precede step 2. In the opposite order, the read could still find the key, and the key's deletion could be
-committed before the check of the uncommitted checkpoints. The message would then run twice.
+Step 1 has to precede step 2. In the opposite order, Bob could be credited twice:
+
+- The first delivery has run the method, and its checkpoint, which deletes the key, is not yet committed.
+- The second delivery reads the key, and still finds it.
+- The checkpoint is committed.
+- The second delivery finds no uncommitted checkpoint, and runs the method.
 
 A message has no caller who would get the method's exception. So the outcome is stored with the message:
 
@@ -26,7 +30,7 @@ A message has no caller who would get the method's exception. So the outcome is 
 A failed message runs again only if an operator repeats it. "One more attempt" increments the stored `attempts`.
 
 `deliver` is the entry point. `_Delivery` makes the call on the target, and `_Run` takes the three steps inside that
-call. `_BlockedCalls` only logs a warning. docs/internals/design/entities.md has the safety argument.
+call. docs/internals/design/entities.md has the safety argument.
 """
 
 from __future__ import annotations
@@ -34,25 +38,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import os
-import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal, TypeAlias
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.calls import discard_coroutine, run
-from raft_actors.kv.durable_actors.calls import nested, watchdog
+from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange
 from raft_actors.kv.durable_actors.errors import KeyChanged
+from raft_actors.kv.durable_actors.messages.blocked_calls import BlockedCalls
+from raft_actors.kv.durable_actors.messages.error_text import error_text
 from raft_actors.kv.durable_actors.messages.lock_waits import LockWaits
 from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS, DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, failed_message_key, timer_of_message
-from raft_actors.kv.durable_actors.process.advice import log_error, renew_event, warn_of_event, warn_once
+from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.endings import is_a_crash
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
@@ -63,6 +67,15 @@ from raft_actors.kv.protocol.conditions import MISSING
 
 ERROR_BYTES_MAX: Final = 250
 """The most bytes of the error in a stored message."""
+
+_Stage: TypeAlias = Literal["not invoked", "key is changing", "invoked", "kept as failed", "postponed"]
+"""How far a `_Run` has come.
+
+- "not invoked": the run has not passed step 2.
+- "key is changing": the run has stopped at step 1, and needs the second try.
+- "invoked": the run has reached step 3. If the method raises, one of the next two stages may follow.
+- "kept as failed": the method has raised after a change.
+- "postponed": the method was cancelled at a lock, without a change."""
 
 
 async def deliver(
@@ -86,39 +99,6 @@ async def deliver(
         return await delivery.run(instance, waiter, hooks)
 
 
-class _BlockedCalls:
-    """Warns if other calls have waited for `watchdog.LONG_S` seconds while a message's method runs. The watchdog's
-    thread (calls/watchdog.py) calls `check` periodically."""
-
-    def __init__(self, live: LiveObject, has_queue: Callable[[], bool]) -> None:
-        self._mutex = live.scheduler.mutex
-        self._has_queue = has_queue
-        self._call_name = live.scheduler.call.name
-        self._target = live.current.key
-        self._since_s: float | None = None
-        """Since when calls have been waiting, or when the last warning was given. None: no call waits."""
-        self._warn: Callable[..., None] = warn_of_event
-        """The first warning is logged. After that, `renew_event` only updates the warning's time and text."""
-
-    def check(self, now_s: float) -> None:
-        if not self._mutex.has_waiters and not self._has_queue():
-            self._since_s = None
-            return
-        if self._since_s is None:
-            self._since_s = now_s
-        if now_s - self._since_s >= watchdog.LONG_S:
-            self._warn(
-                "%s of %r has run for over %g s, and a message runs alone, so any call waits for it. If the method "
-                "waits for another entity, ask that entity by kv.send, and let it answer by kv.send. If the method "
-                "waits for a call or task of its own object, let that code continue the work by kv.send",
-                self._call_name,
-                self._target,
-                watchdog.LONG_S,
-            )
-            self._since_s = now_s
-            self._warn = renew_event
-
-
 class _Delivery:
     """One delivery: a call of the internal `method` on the target.
 
@@ -131,7 +111,7 @@ class _Delivery:
         self._has_queue = has_queue
         self._has_own_process = instance.process.has_own_process
         """Whether the target is a Ray actor, which its method may end. False for an entity, and outside Ray."""
-        self._latest: _Run | None = None
+        self._last_run: _Run | None = None
         """The last run. None: the call has not reached an object."""
         # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
         # state, that comparison would fail, and the target would load again and so create the state anew.
@@ -152,38 +132,38 @@ class _Delivery:
             # The second try of step 1. Suppose that an object sends a message to itself, and the dispatcher sees the
             # key before the object gets its commit's answer. The call above then does nothing but wait for that answer.
             # Without a second call, the target's next message would overtake this message.
-            if self._latest is not None and self._latest.has_met_uncommitted_change:
+            if self._last_run is not None and self._last_run.stage == "key is changing":
                 ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             ending.unwrap()
         except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
             return "handled"
         except BaseException as failure:
-            if self._latest is None:
+            if self._last_run is None:
                 raise
-            cause = self._latest.own_fault(failure)
+            cause = self._last_run.fault_of_message(failure)
             if cause is None:
                 raise
             exits_the_process = self._has_own_process and isinstance(failure, SystemExit)
             if not exits_the_process:
-                await self._latest.store_attempt(waiter, cause)
+                await self._last_run.store_attempt(waiter, cause)
                 return "handled"
             with contextlib.suppress(RaftActorsError):  # the process has to exit in any case
-                await self._latest.store_attempt(waiter, cause)
+                await self._last_run.store_attempt(waiter, cause)
             raise
         finally:
             cause = None  # its traceback may hold this frame
-        latest = self._latest
-        if latest is None:
+        last_run = self._last_run
+        if last_run is None:
             return "handled"
-        if latest.failure is not None:
-            await latest.report(waiter, latest.failure)
-        return "postponed" if latest.keeps_place else "handled"
+        if last_run.failure is not None:
+            await last_run.report(waiter, last_run.failure)
+        return "postponed" if last_run.stage == "postponed" else "handled"
 
     def close(self) -> None:
         """Ends the reference cycles through `method` and through tracebacks, which would keep the target's object."""
-        if self._latest is not None:
-            self._latest.forget_errors()
-        del self._latest, self.method
+        if self._last_run is not None:
+            self._last_run.forget_errors()
+        del self._last_run, self.method
 
     def _run_sync(self, actor: object) -> None:
         run(self._run_async(actor))
@@ -191,9 +171,9 @@ class _Delivery:
     async def _run_async(self, actor: object) -> None:
         live = live_object_of(actor)
         assert live is not None
-        live.scheduler.call.warn_if_slow = _BlockedCalls(live, self._has_queue).check
-        self._latest = _Run(live, self._due, has_own_process=self._has_own_process)
-        await self._latest.apply()
+        live.scheduler.call.warn_if_slow = BlockedCalls(live, self._has_queue).check
+        self._last_run = _Run(live, self._due, has_own_process=self._has_own_process)
+        await self._last_run.apply()
 
 
 class _Run:
@@ -208,24 +188,18 @@ class _Run:
         self._has_own_process = has_own_process
         self._call = live.scheduler.call
         self._store = live.current.store
-        self.has_met_uncommitted_change = False
-        """Whether the run has ended at step 1."""
-        self._has_begun = False
-        """Whether the run has reached step 3."""
+        self.stage: _Stage = "not invoked"
         self._has_met_lock = False
         """Whether `LockWaits` has cancelled the method."""
         self.failure: BaseException | None = None
         """What the method has raised, if that is the message's own fault."""
-        self._is_kept_as_failed = False
-        self.keeps_place = False
-        """Whether the method was cancelled at a lock without a change, so that the message stays first in line."""
 
     # -- under the mutex ----------------------------------------------------------------------------------------------
 
     async def apply(self) -> None:
         """Takes steps 1 to 3 at the top of this file."""
-        self.has_met_uncommitted_change = self._live.is_changing_key(self._due.key)
-        if self.has_met_uncommitted_change:
+        if self._live.is_changing_key(self._due.key):
+            self.stage = "key is changing"
             return
 
         found = await self._read(self._due.key)
@@ -233,7 +207,7 @@ class _Run:
             return
 
         self._message = StoredMessage.decode_leniently(found.value)
-        self._has_begun = True
+        self.stage = "invoked"
         is_delayed = bool(self._message.due_ms or timer_of_message(self._due.key))
         self._call.is_timer = is_delayed and self._message.sender is None
         # From here on the call compares the head key, even if the method raises without a change. The method may raise
@@ -244,7 +218,7 @@ class _Run:
             self._delete_key()
             return
         try:
-            await self._handle(failure)
+            await self._handle_exception(failure)
         finally:
             del failure  # its traceback may hold this frame
 
@@ -278,7 +252,7 @@ class _Run:
         finally:
             self._has_met_lock = lock_waits.has_cancelled
 
-    async def _handle(self, failure: BaseException) -> None:
+    async def _handle_exception(self, failure: BaseException) -> None:
         """Handles an exception of the message's method, by the table at the top of this file. An exception that is
         raised from here gets the same treatment as the exception of any durable method."""
         live = self._live
@@ -299,7 +273,7 @@ class _Run:
         if has_changed:
             await self._keep_as_failed(failure)
         elif self._has_met_lock:
-            self.keeps_place = True
+            self.stage = "postponed"
             self._warn_if_starved()
             return
         self.failure = failure
@@ -345,7 +319,7 @@ class _Run:
         # Declare the size of the waiting message, without the added error. The removal and this write then add up to
         # no growth, so the commit may use the overdraft of a full store: a margin beyond the quota.
         live.enqueue(KeyChange(key, value, self._message_bytes(), required_version))
-        self._is_kept_as_failed = True
+        self.stage = "kept as failed"
 
     def _warn_if_starved(self) -> None:
         """Warns if a message that was cancelled at a lock is already overdue."""
@@ -360,14 +334,15 @@ class _Run:
 
     # -- after the call -----------------------------------------------------------------------------------------------
 
-    def own_fault(self, raised: BaseException) -> BaseException | None:
+    def fault_of_message(self, raised: BaseException) -> BaseException | None:
         """Decides who has caused the exception that the delivery's call has raised. Returns the cause if it is the
         message: its method, or changes that could not be saved. Returns None if it is the target or the store, as in an
         outage or a full store. No attempt is counted then."""
         rejection = self._call.failure
         if rejection is not None:  # the call's changes could not be committed
             is_of_the_store = isinstance(rejection, (*NO_STORE, StoreFull))
-            if self._has_begun and not is_of_the_store:
+            was_invoked = self.stage not in ("not invoked", "key is changing")
+            if was_invoked and not is_of_the_store:
                 return rejection
             return None
         # The call raises a copy of an error of `kv.send` or `kv.enqueue`, so `is` would not recognise that error.
@@ -383,7 +358,7 @@ class _Run:
     async def report(self, waiter: CallWaiter, failure: BaseException) -> None:
         """Logs the method's exception after the call's commit. Counts an attempt, unless the message is kept as
         failed."""
-        if not self._is_kept_as_failed:
+        if self.stage != "kept as failed":
             await self.store_attempt(waiter, failure)
             return
         self._log(
@@ -401,7 +376,7 @@ class _Run:
         key = self._due.key
         value = self._with_attempt(failure).encode()
         commit = EncodedCommit.of(self._store, {key: self._due.version}, {key: value})
-        await _blocking(waiter, partial(commit.send, self._store, may_overdraw=True))
+        await _run_blocking(waiter, partial(commit.send, self._store, may_overdraw=True))
 
     def _with_attempt(self, failure: BaseException) -> StoredMessage:
         """Returns the message with one more attempt, which has just ended with `failure`."""
@@ -416,7 +391,7 @@ class _Run:
 
     def _error(self, failure: BaseException) -> str:
         """Returns the text for `StoredMessage.error`."""
-        text = _error_text(failure)
+        text = error_text(failure)
         if self._has_met_lock:
             text += ": at an asyncio.Lock that another call or task holds"
         return text.encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
@@ -452,32 +427,7 @@ def _is_cancelled_from_outside(live: LiveObject) -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def _error_text(failure: BaseException) -> str:
-    """Returns the exception's class and its last line in the user's code, such as "KeyError (wallet.py:31)".
-
-    The exception's text is added only for errors of raft-actors and for a missing method. Any other text may hold a
-    password, which must not reach the store and its backups."""
-    text = type(failure).__name__
-    users_line = _last_line_of_user(failure)
-    if users_line is not None:
-        text += f" ({users_line})"
-    is_missing_method = isinstance(failure, AttributeError) and users_line is None
-    if isinstance(failure, RaftActorsError) or is_missing_method:
-        text += f": {failure}"
-    return text
-
-
-def _last_line_of_user(failure: BaseException) -> str | None:
-    """Returns the traceback's last line outside raft-actors and asyncio, such as "wallet.py:31", if there is one."""
-    last_line = None
-    for frame, line_number in traceback.walk_tb(failure.__traceback__):
-        module = frame.f_globals.get("__name__", "")
-        if not module.startswith(("raft_actors.", "asyncio.")):
-            last_line = f"{os.path.basename(frame.f_code.co_filename)}:{line_number}"
-    return last_line
-
-
-async def _blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
+async def _run_blocking(waiter: CallWaiter, job: Callable[[], object]) -> None:
     """Runs a job that blocks. If this thread must not block, as on an event loop, another thread runs the job."""
     if waiter.may_call_store:
         job()

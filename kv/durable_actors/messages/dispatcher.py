@@ -29,7 +29,7 @@ from typing import Final
 from raft_actors.client.shared_client import before_exit
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
-from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, Schedule
+from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, MessageCounts, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
@@ -99,10 +99,11 @@ class Dispatcher:
         self._prefix = prefix
         self._cls = cls
         self._seen_methods: set[str] = set()
-        """The methods that `_check_method` has looked for in the class."""
+        """The methods that `_warn_if_method_is_missing` has looked for in the class."""
         self._deliver = deliver
         self._is_mine = is_mine
-        self._is_blocked = is_blocked
+
+        # What the two threads share.
         self._changed = threading.Condition()
         self._schedule = Schedule()
         self._watch: PagedWatch | None = None
@@ -110,18 +111,23 @@ class Dispatcher:
         """Whether the schedule has every message that was stored when the present watch began. No delivery begins
         until then, because an earlier message of its target could still be missing."""
         self._is_closed = False
-        self._suspended_targets: set[str] = set()
-        """The targets whose deliveries are inside `suspending`."""
-        self._ended_count = 0
-        """How many deliveries have ended."""
+
         # A stand-in is the in-memory store of a test, which has a simulated clock and needs no Ray.
         stand_in = stand_in_of(store)
         self._needs_ray = stand_in is None
         self._ended_connection: str | None = None
         """The connection to Ray whose end has closed this dispatcher."""
+
+        # Only for a test's clock.
+        self._is_blocked = is_blocked
+        self._suspended_targets: set[str] = set()
+        """The targets whose deliveries are inside `suspending`."""
+        self._ended_delivery_count = 0
+        """How many deliveries have ended."""
         self._alarms = set() if stand_in is None else stand_in.alarms
         """The objects that a test's clock waits for when it advances. This dispatcher adds itself. With a real store,
         nothing reads the set."""
+
         scope = scope_of(store)
         if scope is not None:  # the store belongs to a test, and ends with that test
             scope.at_end(self, Dispatcher.close)
@@ -150,9 +156,7 @@ class Dispatcher:
         """Whether `ray.shutdown()` has closed this dispatcher, and the process has connected to Ray again."""
         return self._ended_connection is not None and connection() not in (None, self._ended_connection)
 
-    def counts(self) -> tuple[int, int]:
-        """Returns two numbers for a host's report: the messages that have been due for over a minute, and those that
-        wait after a failed attempt or for a target that takes no call (`Schedule.counts`)."""
+    def counts(self) -> MessageCounts:
         with self._changed:
             return self._schedule.counts(time_of_day_ms(self._store))
 
@@ -185,9 +189,11 @@ class Dispatcher:
     def _read_all(self, watch: PagedWatch) -> None:
         """Makes the schedule equal to the stored messages, and then allows deliveries.
 
-        No delivery may see half of the read, because pages are in the order of keys, not of messages. At a start
-        nothing is delivered yet, so each page goes straight into the schedule. After a gap the deliveries of the known
-        messages continue, so the changes are collected, and noted in one step."""
+        No delivery may see half of the read. Pages are in the order of keys, so page 1 may have Bob's timer for 10:05,
+        and page 2 one for 10:00. If both are due, a delivery between the pages would run the later timer first.
+
+        - At a start nothing is delivered yet, so each page goes straight into the schedule.
+        - After a gap the known messages are still delivered, so the changes are collected, and noted in one step."""
         with self._changed:
             unseen_versions = self._schedule.versions()
         changes: Batch = {}
@@ -215,7 +221,7 @@ class Dispatcher:
                     self._schedule.remove(key)
                     continue
                 stored = StoredMessage.decode_leniently(decode_listed(found.value, allow_pickle=False))
-                self._check_method(key, stored.method)
+                self._warn_if_method_is_missing(key, stored.method)
                 # A message whose method has raised normally pauses before its next attempt. A message that a new watch
                 # finds skips that pause, because a restart or a deployment may have fixed the method.
                 self._schedule.put(key, found.version, stored, now_ms, skips_pause=not self.is_synced)
@@ -229,7 +235,7 @@ class Dispatcher:
         """False for another dispatcher's target, and for a *failed* message, which only an operator can repeat."""
         return self._is_mine(target_of_message(key)) and not is_failed_message(key)
 
-    def _check_method(self, key: str, method: str) -> None:
+    def _warn_if_method_is_missing(self, key: str, method: str) -> None:
         """Warns at once if the class lacks a message's method, as after a deployment that has removed the method.
         Otherwise the user would learn of it only when the message is due."""
         if method not in self._seen_methods and not hasattr(self._cls, method):
@@ -251,7 +257,7 @@ class Dispatcher:
                 # this dispatcher before it disconnects.
                 with IN_USE:
                     if not self._is_closed:
-                        self._deliver(message).add_done_callback(partial(self._note_ending, message))
+                        self._deliver(message).add_done_callback(partial(self._on_delivery_done, message))
             except Exception as failure:  # such as a process that can start no thread
                 self._note_outcome(message, failure)
 
@@ -273,7 +279,7 @@ class Dispatcher:
                 else:
                     self._changed.wait(min((next_ms - now_ms) / 1000, SLEEP_S_MAX))
 
-    def _note_ending(self, message: DueMessage, delivery: Future[DeliveryOutcome]) -> None:
+    def _on_delivery_done(self, message: DueMessage, delivery: Future[DeliveryOutcome]) -> None:
         failure = CancelledError() if delivery.cancelled() else delivery.exception()
         if failure is None:
             self._note_outcome(message, delivery.result())
@@ -293,7 +299,7 @@ class Dispatcher:
                 self._schedule.note_handled(target, now_ms)
             else:
                 self._schedule.note_postponed(target, now_ms)
-            self._ended_count += 1
+            self._ended_delivery_count += 1
             self._changed.notify_all()
 
     # -- for a test's clock (`stand_ins.Alarm`) -----------------------------------------------------------------------
@@ -322,14 +328,15 @@ class Dispatcher:
         """Waits until the schedule has all stored messages and the due ones are delivered, but at most until `until_s`
         on the monotonic clock. Returns how many deliveries have ended so far."""
         while not self._is_closed and time.monotonic() < until_s:
-            ended_count = self._ended_count
+            ended_count = self._ended_delivery_count
             stored = submit_once(self._read_versions).result()  # this thread may be that of an event loop
             with self._changed:
                 self._changed.notify_all()  # the time may have changed
                 is_quiet = self._changed.wait_for(partial(self._is_quiet, stored), SETTLE_POLL_S)
-                if is_quiet and ended_count == self._ended_count:  # a delivery during the scan may have sent a message
+                # A delivery during the scan may have sent a message.
+                if is_quiet and ended_count == self._ended_delivery_count:
                     break
-        return self._ended_count
+        return self._ended_delivery_count
 
     def _read_versions(self) -> dict[str, int]:
         """Returns the version of each stored message that this dispatcher has to deliver, by key. Blocks."""

@@ -16,9 +16,13 @@ existing states need that timer too. So the manifest lists the methods to which 
 The manifest lists methods and not the names of timers. Otherwise a release that renames a timer would add a second
 timer for the same method.
 
-The price shows if a later release adds a timer "weekly" to `clean_up`, beside "nightly": an existing state does not get
-"weekly". To warn of that, the list names a method once for each of its named timers. Here the stored list has
-`clean_up` once, and the new `__init__` needs it twice.
+The price is that an existing state never gets a further timer to a listed method. To warn of that, the list names a
+method once for each of its named timers. For one existing state and three releases of the class:
+
+    `__init__` sets, to `clean_up`   stored list    needed list              the load
+    "nightly"                        []             [clean_up]               sets "nightly"
+    "daily", in place of "nightly"   [clean_up]     [clean_up]               sets nothing
+    "daily" and "weekly"             [clean_up]     [clean_up, clean_up]     sets nothing, and warns
 
 If a load finds no state, it first deletes any messages that an earlier state under this key has sent to itself. An
 interrupted deletion can leave such messages, and they must not run on the new state.
@@ -29,7 +33,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, Literal
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
@@ -42,7 +46,7 @@ from raft_actors.kv.durable_actors.start.loading import StoredState
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.values import decode_listed
 
-FIRST_FORMAT: Final = 5
+FIRST_FORMAT_WITH_LIST: Final = 5
 """The first format of the manifest that lists the methods to which `__init__` has sent (`sent_by_init`)."""
 OF_ANOTHER_ENTITY: Final = " of another entity"
 """Is appended to a method's name in that list if the message goes to another entity, and not to the sender."""
@@ -74,9 +78,9 @@ def prepare_messages(
                 if known_count < needed[method]:
                     _warn_of_further_timer(live, method, by_method[method])
             else:
-                is_decided = _send_to_new_method(live, stored.manifest, method, by_method[method], waiting)
-                if not is_decided:
-                    del needed[method]  # stays out of the list, so that a later load decides again
+                outcome = _send_to_new_method(live, stored.manifest, method, by_method[method], waiting)
+                if outcome == "try at next load":
+                    del needed[method]  # stays out of the list
     new_list = listed | needed  # the higher count of each method
     return replace(manifest, sent_by_init=tuple(new_list.elements()))
 
@@ -117,27 +121,27 @@ def _waiting_methods(current: CurrentInstance) -> dict[str, str]:
 
 def _send_to_new_method(
     live: LiveObject, manifest: ActorManifest, method: str, messages: list[KeyChange], waiting: dict[str, str]
-) -> bool:
-    """Applies cases 2 to 5 at the top of this file. Returns False if a later load should decide again.
+) -> Literal["decided", "try at next load"]:
+    """Applies cases 2 to 5 at the top of this file.
 
     `manifest`: the stored manifest. `waiting`: the result of `_waiting_methods`."""
-    if manifest.format < FIRST_FORMAT:  # case 2
+    if manifest.format < FIRST_FORMAT_WITH_LIST:  # case 2
         _warn(live, method, "a state of release 2.0.0 or earlier does not say what it was sent", "")
-        return True
+        return "decided"
 
     timers = [message for message in messages if timer_of_message(message.key) is not None]
     if not timers:  # case 3. A later release can still give the message a name.
         cure = "" if method.endswith(OF_ANOTHER_ENTITY) else "give the message a name with timer=, or "
         _warn(live, method, "only a named timer is added to an existing state", cure)
-        return False
+        return "try at next load"
 
     replaced_methods = {waiting[timer.key] for timer in timers if timer.key in waiting}
     if not replaced_methods.issubset(manifest.sent_by_init):  # case 4
         _warn(live, method, "a call has set a timer of that name", "give the new timer another name, or ")
-        return False
+        return "try at next load"
 
     live.unsent.outgoing += timers  # case 5
-    return True
+    return "decided"
 
 
 def _warn_of_further_timer(live: LiveObject, method: str, messages: list[KeyChange]) -> None:

@@ -7,10 +7,13 @@ again later (delivery.py).
 
 In this file, a *stopped* coroutine is one like `say`: it cannot continue until the message has ended.
 
-An `asyncio.Lock` does not record its holder. So before the method begins, the locks in the object's attributes are
-asked whether they are held. While the method runs, a periodic callback of the event loop finds the lock for which the
-method waits (kv/cpython.py), and `_is_blocked` decides whether that wait can end. If that check misses a deadlock, the
-watchdog (calls/watchdog.py) still logs a warning that names the message.
+An `asyncio.Lock` does not record its holder, so the holder has to be inferred:
+
+1. Before the method begins, note which locks in the object's attributes are held. Large attributes are left out.
+2. While the method runs, a periodic callback of the event loop finds the lock for which it waits (kv/cpython.py).
+3. `_is_deadlock` decides whether that wait can end. It tries the certain signs first, and guesses only without any.
+
+If these steps miss a deadlock, blocked_calls.py still warns when other calls wait for the message.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class LockWaits:
         self._live = live
         self._call = live.scheduler.call
         self._timer: asyncio.TimerHandle | None = None
-        self._was_held: dict[asyncio.Lock, bool] = {}
+        self._was_held_at_start: dict[asyncio.Lock, bool] = {}
         """For each lock that was found in the attributes: whether it was held before the method began."""
         self._large_attributes: list[object] = []
         """The values that are too large to search for locks before every message, such as a model."""
@@ -57,27 +60,27 @@ class LockWaits:
 
         for primitive in live.codec.primitives.followed():  # the saved locks, which the dirty checks have found
             if isinstance(primitive, asyncio.Lock):
-                self._was_held[primitive] = primitive.locked()
+                self._was_held_at_start[primitive] = primitive.locked()
         if self._stopped_coroutines():
-            for value in _attributes_with_unsaved_parts(live):
-                self._ask_locks_in(value)
+            for value in _attributes_not_fully_saved(live):
+                self._note_locks_in(value)
 
     def _stopped_coroutines(self) -> list[object]:
         return self._live.scheduler.coroutines_stopped_by(self._call)
 
-    def _ask_locks_in(self, value: object) -> None:
+    def _note_locks_in(self, value: object) -> None:
         """Notes for each lock inside this attribute whether it is held, and gives up if the attribute is large."""
-        for count, part in enumerate(reachable([value], self._live.actor)):
-            if count >= EARLY_SEARCH_OBJECTS_MAX or _item_count(part) > EARLY_SEARCH_OBJECTS_MAX:
+        for count, inner in enumerate(reachable([value], self._live.actor)):
+            if count >= EARLY_SEARCH_OBJECTS_MAX or _item_count(inner) > EARLY_SEARCH_OBJECTS_MAX:
                 self._large_attributes.append(value)
                 return
-            if issubclass(type(part), asyncio.Lock):  # `isinstance` would run the code of a lazy proxy
-                self._was_held[part] = part.locked()
+            if issubclass(type(inner), asyncio.Lock):  # `isinstance` would run the code of a lazy proxy
+                self._was_held_at_start[inner] = inner.locked()
 
     async def watch(self, task: asyncio.Task[T]) -> T:
         """Returns the task's result. Checks for a deadlock meanwhile, unless no other code of the object can hold a
         lock."""
-        if any(self._was_held.values()) or self._stopped_coroutines():
+        if any(self._was_held_at_start.values()) or self._stopped_coroutines():
             self._check_later(task, FIRST_CHECK_S)
         try:
             return await task
@@ -100,7 +103,7 @@ class LockWaits:
 
         stuck: set[Task] = set()
         for lock, waiters in waiters_by_lock.items():
-            if self._is_blocked(lock, coroutine_by_task.values()):
+            if self._is_deadlock(lock, coroutine_by_task.values()):
                 stuck.update(waiters)
 
         if stuck:
@@ -111,18 +114,19 @@ class LockWaits:
                 task.cancel()
         self._check_later(method_task, min(2 * delay_s, CHECK_EVERY_S_MAX))
 
-    def _is_blocked(self, lock: asyncio.Lock, own_coroutines: Iterable[object]) -> bool:
+    def _is_deadlock(self, lock: asyncio.Lock, own_coroutines: Iterable[object]) -> bool:
         """Whether the message cannot get this lock before it has ended. `own_coroutines`: those of the message."""
         stopped = self._stopped_coroutines()
         if _is_held_in_with_block(lock, stopped):
-            return True
+            return True  # the holder is stopped, like `say`
         if any(cpython.awaited_lock(coroutine) is lock for coroutine in stopped):
             return True  # the lock goes to that earlier waiter first
-        if not lock.locked() or self._was_held.get(lock) is False:
+        was_seen_free = self._was_held_at_start.get(lock) is False  # None: step 1 has not found this lock
+        if not lock.locked() or was_seen_free:
             return False  # whoever takes the lock during the message is not stopped
         if _is_held_in_with_block(lock, [task.get_coro() for task in asyncio.all_tasks()]):
             return False  # the holder keeps running: for example, another entity that shares the lock
-        if lock in self._was_held:
+        if lock in self._was_held_at_start:
             return True  # held before the method began and held now, with no sign of a holder that keeps running
 
         # The lock was not found before the method began, as with a global variable, and `acquire()` leaves no trace of
@@ -135,12 +139,12 @@ class LockWaits:
 
     def _is_in_large_attribute(self, lock: asyncio.Lock) -> bool:
         if lock not in self._late_searches:
-            parts = reachable(self._large_attributes, self._live.actor, LATE_SEARCH_OBJECTS_MAX)
-            self._late_searches[lock] = any(part is lock for part in parts)
+            contents = reachable(self._large_attributes, self._live.actor, LATE_SEARCH_OBJECTS_MAX)
+            self._late_searches[lock] = any(inner is lock for inner in contents)
         return self._late_searches[lock]
 
 
-def _attributes_with_unsaved_parts(live: LiveObject) -> Iterator[object]:
+def _attributes_not_fully_saved(live: LiveObject) -> Iterator[object]:
     """Yields the attributes that may hold a lock which no dirty check has seen: the transient ones, and those where a
     `__getstate__` may have left a lock out."""
     saved_names = set(live.saved_names)

@@ -89,25 +89,26 @@ class OwnMessages:
         otherwise when the object sends the first one (`_note_outgoing`)."""
         self._live = weakref.ref(live)
         if self._has_messages:
-            self._start()
+            self._ensure_dispatcher()
 
     def _note_outgoing(self, prefix: str, item: Outgoing) -> None:
-        # Suppose that a thread of `__init__` sends while `follow` runs. This method sets `_has_messages` and then reads
-        # `_live`, whereas `follow` sets `_live` and then reads `_has_messages`. So at least one of the two sees both
-        # values, and starts the dispatcher.
+        # A thread of `__init__` may send while `follow` runs. The two take their steps in opposite orders:
+        # - This method sets `_has_messages`, and then reads `_live`.
+        # - `follow` sets `_live`, and then reads `_has_messages`.
+        # So at least one of the two sees both values, and starts the dispatcher.
         if _is_sent_to(prefix, item):
             self._has_messages = True
-            self._start()
+            self._ensure_dispatcher()
 
     def resume(self) -> None:
         """Runs before each call. Starts a new dispatcher if `ray.shutdown()` has closed the last one, and Ray is
         connected again."""
         if self._dispatcher is not None and self._dispatcher.needs_successor():
-            self._start()
+            self._ensure_dispatcher()
 
     # -- delivering ---------------------------------------------------------------------------------------------------
 
-    def _start(self) -> None:
+    def _ensure_dispatcher(self) -> None:
         live = self._live()
         if live is None:
             return
@@ -128,11 +129,11 @@ class OwnMessages:
     def _begin_delivery(self, message: DueMessage) -> Future[DeliveryOutcome]:
         if self._is_on_ray:
             return ray_process.call_own_actor(DELIVER, message)
-        return submit_once(partial(self._deliver_here, message))
+        return submit_once(partial(self._deliver_outside_ray, message))
 
     # -- outside Ray --------------------------------------------------------------------------------------------------
 
-    def _deliver_here(self, message: DueMessage) -> DeliveryOutcome:
+    def _deliver_outside_ray(self, message: DueMessage) -> DeliveryOutcome:
         """Blocks until the delivery has ended."""
         instance = self._instance()
         live = self._live()

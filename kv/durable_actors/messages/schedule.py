@@ -11,7 +11,7 @@ wait in two queues:
   may differ.
 
 Of the first messages of the two queues, the one with the earlier time runs next. For a message without a delay, that is
-the time at which it was sent.
+the time at which it was sent. For example, a timer that was due at 10:00 runs before a message that was sent at 10:01.
 
 Suppose that message 1 for Bob is being delivered, and message 2 is due too. The outcome decides what follows:
 
@@ -26,7 +26,7 @@ Suppose that message 1 for Bob is being delivered, and message 2 is due too. The
 A method *is cancelled at a lock* if it waits for an `asyncio.Lock` that a suspended call or task holds (lock_waits.py).
 
 Each known message is in one place: in `_timeline` while it waits for a time, then in a queue of its target, and in
-`_open` during its delivery. Removing an item from a heap is slow. So a removed message stays in its heap, and is
+`_delivering` during its delivery. Removing an item from a heap is slow. So a removed message stays in its heap, and is
 skipped when it reaches the top.
 """
 
@@ -72,8 +72,18 @@ class DueMessage(NamedTuple):
     method: str
 
 
+class MessageCounts(NamedTuple):
+    """What a host reports about its waiting messages."""
+
+    overdue: int
+    """The messages that have been due for longer than `OVERDUE_MS`."""
+    failing: int
+    """The messages that have run without success and will run again, or whose target could not take the last
+    delivery."""
+
+
 @dataclass(slots=True, eq=False)
-class _Entry:
+class _Scheduled:
     """One version of a stored message."""
 
     message: DueMessage
@@ -85,11 +95,11 @@ class _Entry:
     has_attempts: bool
     """Whether the message has already run without success."""
 
-    def __lt__(self, other: _Entry) -> bool:
+    def __lt__(self, other: _Scheduled) -> bool:
         """A lower version means an earlier commit."""
         return self.message.version < other.message.version
 
-    def runs_before(self, other: _Entry) -> bool:
+    def runs_before(self, other: _Scheduled) -> bool:
         return (self.order_ms, self.message.version) < (other.order_ms, other.message.version)
 
 
@@ -99,34 +109,34 @@ def _first_time_ms(heap: Sequence[tuple[int, object]]) -> int:
     return time_ms
 
 
-def _first_stored(heap: list[tuple[int, _Entry]], is_stored: Callable[[_Entry], bool]) -> _Entry | None:
+def _first_stored(heap: list[tuple[int, _Scheduled]], is_stored: Callable[[_Scheduled], bool]) -> _Scheduled | None:
     """Drops the removed messages from the top of the heap, and returns the message that is then first, if any."""
     while heap:
-        _, entry = heap[0]
-        if is_stored(entry):
-            return entry
+        _, scheduled = heap[0]
+        if is_stored(scheduled):
+            return scheduled
         heapq.heappop(heap)
     return None
 
 
 @dataclass(slots=True)
 class _Target:
-    """A target with due messages. It is in one of `Schedule._ready`, `Schedule._paused` and `Schedule._open`."""
+    """The two queues of a target with due messages."""
 
-    delayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    delayed: list[tuple[int, _Scheduled]] = field(default_factory=list)
     """A heap of the due messages that have waited for a time, by that time and then by version."""
-    undelayed: list[tuple[int, _Entry]] = field(default_factory=list)
+    undelayed: list[tuple[int, _Scheduled]] = field(default_factory=list)
     """A heap of the messages without a delay, by version alone: the first item of each pair is always 0."""
     pause_ms: int = 0
     """The present back-off, because the target could not take the last delivery. 0: the target has taken it."""
 
-    def add(self, entry: _Entry) -> None:
-        if entry.is_delayed:
-            heapq.heappush(self.delayed, (entry.order_ms, entry))
+    def add(self, scheduled: _Scheduled) -> None:
+        if scheduled.is_delayed:
+            heapq.heappush(self.delayed, (scheduled.order_ms, scheduled))
         else:
-            heapq.heappush(self.undelayed, (0, entry))
+            heapq.heappush(self.undelayed, (0, scheduled))
 
-    def take(self, is_stored: Callable[[_Entry], bool]) -> _Entry | None:
+    def take(self, is_stored: Callable[[_Scheduled], bool]) -> _Scheduled | None:
         """Removes and returns the next message, if there is one."""
         delayed = _first_stored(self.delayed, is_stored)
         undelayed = _first_stored(self.undelayed, is_stored)
@@ -142,18 +152,20 @@ class Schedule:
     """The waiting messages of some targets, without their arguments. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, _Entry] = {}
+        self._stored: dict[str, _Scheduled] = {}
         """The stored messages, by key."""
-        self._due: set[_Entry] = set()
+        self._due: set[_Scheduled] = set()
         """The stored messages whose due time has passed. Only `counts` reads this."""
-        self._timeline: list[tuple[int, _Entry]] = []
+        self._timeline: list[tuple[int, _Scheduled]] = []
         """A heap of the messages that wait for a time, by that time."""
+
+        # The targets with due messages. Each is ready, is paused, or has an open delivery.
         self._targets: dict[str, _Target] = {}
-        self._ready: deque[str] = deque()
+        self._ready_targets: deque[str] = deque()
         """The targets whose next delivery may begin now."""
-        self._paused: list[tuple[int, str]] = []
+        self._paused_targets: list[tuple[int, str]] = []
         """A heap of the paused targets, by the end of the pause."""
-        self._open: dict[str, _Entry] = {}
+        self._delivering: dict[str, _Scheduled] = {}
         """The message that is being delivered, by target."""
         self._stuck_at_ms: OrderedDict[str, int] = OrderedDict()
         """The targets whose open deliveries count towards `OPEN_MAX`, each with the time at which it stops counting."""
@@ -163,7 +175,7 @@ class Schedule:
     def put(self, key: str, version: int, stored: StoredMessage, now_ms: int, *, skips_pause: bool = False) -> None:
         """Adds a message, in place of any earlier one with this key. A message that has run without success pauses
         first, twice as long after each attempt. `skips_pause` makes such a message due now."""
-        if key in self._entries and self._entries[key].message.version == version:
+        if key in self._stored and self._stored[key].message.version == version:
             return
         self.remove(key)
         # 0 means "none": a message without a delay has no due time, and one of release 2.0.0 has no `sent_ms`.
@@ -178,45 +190,45 @@ class Schedule:
         message = DueMessage(key, version, sys.intern(stored.method))  # many messages share one method's name
         is_delayed = bool(stored.due_ms or stored.attempts)
         has_attempts = bool(stored.attempts)
-        entry = _Entry(message, due_ms, order_ms, is_delayed, has_attempts)
-        self._entries[key] = entry
-        self._wait_until(order_ms if is_delayed else 0, entry)
+        scheduled = _Scheduled(message, due_ms, order_ms, is_delayed, has_attempts)
+        self._stored[key] = scheduled
+        self._wait_until(order_ms if is_delayed else 0, scheduled)
         if stored.attempts:
-            self._due.add(entry)
+            self._due.add(scheduled)
 
     def remove(self, key: str) -> None:
-        entry = self._entries.pop(key, None)
-        if entry is not None:
-            self._due.discard(entry)
+        scheduled = self._stored.pop(key, None)
+        if scheduled is not None:
+            self._due.discard(scheduled)
         # Drop the removed messages once they fill half of the heap. An actor that replaces a timer at every call would
         # otherwise let the heap grow until those timers' due times.
-        if len(self._timeline) > 2 * len(self._entries):
+        if len(self._timeline) > 2 * len(self._stored):
             self._timeline = [(time_ms, waiting) for time_ms, waiting in self._timeline if self._is_stored(waiting)]
             heapq.heapify(self._timeline)
 
     def versions(self) -> dict[str, int]:
-        return {key: entry.message.version for key, entry in self._entries.items()}
+        return {key: scheduled.message.version for key, scheduled in self._stored.items()}
 
-    def _is_stored(self, entry: _Entry) -> bool:
-        """Returns False if the message was removed or replaced since this entry was made."""
-        return self._entries.get(entry.message.key) is entry
+    def _is_stored(self, scheduled: _Scheduled) -> bool:
+        """Returns False if the message was removed or replaced since it was scheduled."""
+        return self._stored.get(scheduled.message.key) is scheduled
 
-    def _wait_until(self, time_ms: int, entry: _Entry) -> None:
-        if self._is_stored(entry):
-            heapq.heappush(self._timeline, (time_ms, entry))
+    def _wait_until(self, time_ms: int, scheduled: _Scheduled) -> None:
+        if self._is_stored(scheduled):
+            heapq.heappush(self._timeline, (time_ms, scheduled))
 
     # -- deliveries ---------------------------------------------------------------------------------------------------
 
     def begin_next(self, now_ms: int) -> DueMessage | None:
         """Returns a message to deliver now, if there is one. The caller must report how that delivery ends."""
         self._advance(now_ms)
-        while self._ready and len(self._stuck_at_ms) < OPEN_MAX:
-            target = self._ready.popleft()
-            entry = self._targets[target].take(self._is_stored)
-            if entry is not None:
-                self._open[target] = entry
+        while self._ready_targets and len(self._stuck_at_ms) < OPEN_MAX:
+            target = self._ready_targets.popleft()
+            scheduled = self._targets[target].take(self._is_stored)
+            if scheduled is not None:
+                self._delivering[target] = scheduled
                 self._stuck_at_ms[target] = now_ms + STUCK_MS
-                return entry.message
+                return scheduled.message
             del self._targets[target]
         return None
 
@@ -224,22 +236,22 @@ class Schedule:
         """Moves the messages that have become due to their targets, ends the pauses that are over, and stops counting
         the deliveries that have taken `STUCK_MS`."""
         while self._timeline and _first_time_ms(self._timeline) <= now_ms:
-            _, entry = heapq.heappop(self._timeline)
-            if self._is_stored(entry):
-                self._queue_at_target(entry)
-        while self._paused and _first_time_ms(self._paused) <= now_ms:
-            _, target = heapq.heappop(self._paused)
-            self._ready.append(target)
+            _, scheduled = heapq.heappop(self._timeline)
+            if self._is_stored(scheduled):
+                self._queue_at_target(scheduled)
+        while self._paused_targets and _first_time_ms(self._paused_targets) <= now_ms:
+            _, target = heapq.heappop(self._paused_targets)
+            self._ready_targets.append(target)
         while self._stuck_at_ms and self._first_stuck_at_ms() <= now_ms:
             self._stuck_at_ms.popitem(last=False)
 
-    def _queue_at_target(self, entry: _Entry) -> None:
-        self._due.add(entry)
-        target = target_of_message(entry.message.key)
+    def _queue_at_target(self, scheduled: _Scheduled) -> None:
+        self._due.add(scheduled)
+        target = target_of_message(scheduled.message.key)
         if target not in self._targets:
             self._targets[target] = _Target()
-            self._ready.append(target)
-        self._targets[target].add(entry)
+            self._ready_targets.append(target)
+        self._targets[target].add(scheduled)
 
     def _first_stuck_at_ms(self) -> int:
         """Returns when the oldest delivery that counts towards `OPEN_MAX` stops counting. There must be one."""
@@ -250,7 +262,7 @@ class Schedule:
         attempt. Unless a `put` or a `remove` follows within `RECHECK_MS`, the message is delivered again."""
         self._wait_until(now_ms + RECHECK_MS, self._end_delivery(target))
         self._targets[target].pause_ms = 0
-        self._ready.append(target)
+        self._ready_targets.append(target)
 
     def note_postponed(self, target: str, now_ms: int) -> None:
         """Notes that the message stays first in line, and runs again after `FIRST_PAUSE_MS`."""
@@ -267,35 +279,33 @@ class Schedule:
     def _keep_place(self, target: str, until_ms: int) -> None:
         """Puts the open delivery's message back into its queue, and pauses the whole target until that time."""
         self._targets[target].add(self._end_delivery(target))
-        heapq.heappush(self._paused, (until_ms, target))
+        heapq.heappush(self._paused_targets, (until_ms, target))
 
-    def _end_delivery(self, target: str) -> _Entry:
+    def _end_delivery(self, target: str) -> _Scheduled:
         self._stuck_at_ms.pop(target, None)
-        return self._open.pop(target)
+        return self._delivering.pop(target)
 
     # -- questions ----------------------------------------------------------------------------------------------------
 
     def next_event_ms(self) -> int | None:
         """Returns the next time at which `begin_next` may have a message even if nothing else happens; None: never."""
-        times_ms = [_first_time_ms(heap) for heap in (self._timeline, self._paused) if heap]
-        if self._ready and self._stuck_at_ms:  # a ready target may be waiting because of `OPEN_MAX`
+        times_ms = [_first_time_ms(heap) for heap in (self._timeline, self._paused_targets) if heap]
+        if self._ready_targets and self._stuck_at_ms:  # a ready target may be waiting because of `OPEN_MAX`
             times_ms.append(self._first_stuck_at_ms())
         return min(times_ms, default=None)
 
     def is_idle(self, now_ms: int, ignored_targets: Container[str] = ()) -> bool:
         """Whether no delivery can begin now, and none is open except to the `ignored_targets`."""
-        if self._ready or any(target not in ignored_targets for target in self._open):
+        if self._ready_targets or any(target not in ignored_targets for target in self._delivering):
             return False
         next_ms = self.next_event_ms()
         return next_ms is None or next_ms > now_ms
 
-    def counts(self, now_ms: int) -> tuple[int, int]:
-        """Returns how many messages are overdue (`OVERDUE_MS`), and how many are failing. A failing message has run
-        without success and will run again, or waits for a target that could not take the last delivery."""
-        failing = {entry for entry in self._due if entry.has_attempts}
+    def counts(self, now_ms: int) -> MessageCounts:
+        failing = {scheduled for scheduled in self._due if scheduled.has_attempts}
         for key, target in self._targets.items():
             if target.pause_ms:
-                queued = (entry for _, entry in (*target.delayed, *target.undelayed))
-                failing |= self._due.intersection([self._open.get(key), *queued])
-        overdue_count = sum(1 for entry in self._due if now_ms - entry.due_ms > OVERDUE_MS)
-        return overdue_count, len(failing)
+                queued = (scheduled for _, scheduled in (*target.delayed, *target.undelayed))
+                failing |= self._due.intersection([self._delivering.get(key), *queued])
+        overdue_count = sum(1 for scheduled in self._due if now_ms - scheduled.due_ms > OVERDUE_MS)
+        return MessageCounts(overdue_count, len(failing))

@@ -1,18 +1,19 @@
-"""Tracks one call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
+"""Defines `ActorCall`, which tracks one *run* of a durable call: one attempt of the call, on one object.
 
-A call such as `counter.add.remote(1)` goes through these steps, whose states are in call_states.py:
+For example, `counter.add.remote(1)` changes these fields, whose enums are in call_states.py:
 
-1. The call arrives, and its body begins (`stage`).
-2. A *dirty check* pickles the attributes, and finds changes that the call has made (`has_changed`).
-3. Their commit succeeds or has an unknown outcome (`commit`), or is rejected (`failure`).
-4. After a failed commit, the user's object is rebuilt from the store. A call that was not at fault starts over on the
-   new object (`next_run`, `earlier_runs`).
+    event                             field
+    the call arrives                  stage = OPEN
+    `add` begins                      stage = RUNNING
+    `add` returns                     stage = ENDED
+    the dirty check finds a change    has_changed = True
+    the store applies the commit      commit = COMMITTED
 
-An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only some of its changes.
-A *stream*, which is a call of a generator, can repeat these steps too.
+If the store rejects the commit instead, the user's object is rebuilt from the store. The call that was at fault gets a
+`failure`, and raises `error()`. Other open calls start over on the new object, each as a new `ActorCall` (`next_run`).
 
-In this file, a *part* of a call means some or all of its changes, or its record. A *partial* record says that the call
-had not ended at the commit. A *run* is one attempt on one object.
+An async call, a resumable call and a *stream*, which is the call of a generator, can span several commits. So the store
+may hold a *part* of a call: some or all of its changes, or its record.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ from raft_actors.kv.errors import StoreFull
 
 
 @dataclass(slots=True)
-class StreamItems:
+class StreamProgress:
     """What a stream knows about the items that its caller may have received (calls/streams.py)."""
 
-    has_sent: bool = False
+    has_sent_item: bool = False
     """Whether this process has handed an item to the consumer."""
-    is_recorded: bool = False
+    has_partial_record: bool = False
     """Whether the stream has queued a partial record for its first item. The stream's end has to replace that
     record."""
     is_first_run: bool = False
@@ -59,6 +60,7 @@ class ActorCall:
     Other code that changes the state or waits for a commit, such as a periodic save, is represented by an `ActorCall`
     too."""
 
+    # What was called. All runs of a call share these fields.
     name: str
     id: str | None = None
     """Identifies the repeats of this call. None: the call cannot be repeated, so its ending is not stored."""
@@ -67,11 +69,12 @@ class ActorCall:
     call."""
     method: Method | None = None
     """None: this is no call of a method, but the constructor, a `kv.atomic` block or background work."""
-    items: StreamItems | None = None
+    stream: StreamProgress | None = None
     """None: the call is no stream."""
     measured: CallEvents = UNMEASURED
-    """Collects the call's metrics. All runs of the call share this object."""
+    """Collects the call's metrics."""
 
+    # Facts about this call that are set just before the method begins, for its commit.
     task_id: str | None = None
     """Ray's task id, if this is a `kv.once` call of an entity, whose `id` the user has chosen. The record stores both,
     because a deletion of the entity forgets `id`, and must still recognise Ray's retry (entities/deletion.py)."""
@@ -79,6 +82,7 @@ class ActorCall:
     """Whether the call delivers a timer that the object has set for itself. Unless such a call changes an attribute,
     commit/committer.py does not count it as a use of the state."""
 
+    # How far the run has come.
     stage: CallStage = CallStage.OPEN
     """Whether the method has begun, and whether the call has ended."""
     commit: CommitState = CommitState.UNCOMMITTED
@@ -91,7 +95,7 @@ class ActorCall:
     """Why the call's changes could not be committed. The error's traceback leads back to this call and its object, so
     the last reader resets this field. Otherwise only the cycle collector could free the discarded object."""
 
-    # These five are independent of each other, and only ever become true.
+    # What the run has met or done. The flags are independent of each other, and only ever become true.
     is_duplicate: bool = False
     """Whether the call arrived while a call with its id was open."""
     has_changed: bool = False
@@ -100,14 +104,15 @@ class ActorCall:
     needs_commit: bool = False
     """Whether the call must wait for its commit even with write-behind or `kv.stale`. Set when the call uses
     `kv.enqueue`, `kv.send` or a nested `once` method, and for the delivery of a message."""
-    has_blocks: bool = False
-    """Whether the call has entered a `kv.atomic` block."""
-    is_recorded_unchanged: bool = False
+    begins_with_record_only: bool = False
     """Whether the call is a stream whose first checkpoint has its partial record, but none of its changes. If a full
     store rejects such a stream's next commit, the state is untouched, so the stream may raise `StoreFull`."""
-
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
+
+    # For the warnings about long calls, and for the detection of crash loops.
+    has_entered_atomic: bool = False
+    """Whether the call has entered a `kv.atomic` block."""
     checkpoint_count: int = 0
     """How many checkpoints have held a part of the call while it was open. calls/watchdog.py warns of a long call if
     this number stops growing."""
@@ -151,7 +156,7 @@ class ActorCall:
         `atomic`. Such a call needs no advice to commit more often."""
         if self.method is None or not self.method.is_resumable:
             return False
-        return self.has_blocks or self.method.names_atomic
+        return self.has_entered_atomic or self.method.names_atomic
 
     @property
     def lacks_resumable(self) -> bool:
@@ -160,7 +165,7 @@ class ActorCall:
 
     @property
     def has_sent_items(self) -> bool:
-        return self.items is not None and self.items.has_sent
+        return self.stream is not None and self.stream.has_sent_item
 
     @property
     def may_skip_owner_check(self) -> bool:
@@ -193,10 +198,12 @@ class ActorCall:
             if not self.is_delivery:
                 self.failure = None
 
+    # -- events --------------------------------------------------------------------------------------------------------
+
     def begin_body(self, *, has_record: bool) -> None:
         """Notes that the user's method begins. `has_record`: whether an earlier run of the call has left a record."""
-        if self.items is not None and self.method is not None:
-            self.items.is_first_run = not (has_record or self.method.may_run_again_after_items)
+        if self.stream is not None and self.method is not None:
+            self.stream.is_first_run = not (has_record or self.method.may_run_again_after_items)
         self.stage = RUNNING
         self.measured.enter(RUN)
 
@@ -206,7 +213,7 @@ class ActorCall:
 
     def note_committed(self) -> None:
         """Called once for each committed checkpoint of this run, and for a committed record of an earlier run."""
-        if self.is_recorded_unchanged and self.commit is CommitState.UNCOMMITTED:
+        if self.begins_with_record_only and self.commit is CommitState.UNCOMMITTED:
             self.commit = CommitState.RECORDED
         else:
             self.commit = CommitState.COMMITTED
@@ -226,19 +233,21 @@ class ActorCall:
                 self.name,
             )
 
+    # -- what the run leaves: a record, an error, or the next run ------------------------------------------------------
+
     def partial_record(self) -> RecordedEnding:
-        """Returns the record of the call while it is open."""
+        """Returns a record which says that the call has begun, and has not ended."""
         return RecordedEnding(
             "partial",
             once_fingerprint=self.once_fingerprint,
             task_id=self.task_id,
-            is_stream=self.items is not None,
+            is_stream=self.stream is not None,
             is_resumable=self.is_resumable,
         )
 
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
         """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
-        if self.items is None:
+        if self.stream is None:
             return ending.record(codec, self.once_fingerprint, self.task_id)
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
 
@@ -251,7 +260,7 @@ class ActorCall:
         if isinstance(self.failure, StoreFull) and not may_have_changed_store:
             return own_copy(self.failure)
         if self.has_committed_part:
-            if self.items is not None:
+            if self.stream is not None:
                 return interrupted_stream(self.name, self.failure)
             return interrupted(self.name, self.failure, advises=self.lacks_resumable)
         if self.failure is not None:
@@ -277,7 +286,7 @@ class ActorCall:
             self.id,
             self.once_fingerprint,
             self.method,
-            self.items,
+            self.stream,
             self.measured,
             earlier_runs=earlier,
             is_duplicate=self.is_duplicate,

@@ -50,6 +50,9 @@ class CommitState(Enum):
     - `is_in_doubt`: one of the run's commits has an unknown outcome.
     - `may_have_change`: the store may hold more than the record with which a *stream*, a generator's call, begins.
 
+    For example, an async call changes an attribute and awaits (`UNCOMMITTED`). Another call's commit saves that change
+    too (`COMMITTED`). The first call then ends, and the outcome of its last commit stays unknown (`REST_IN_DOUBT`).
+
     After a commit whose outcome stays unknown, the object is discarded and commits nothing more. So `IN_DOUBT` and
     `REST_IN_DOUBT` are final."""
 
@@ -96,8 +99,11 @@ class EarlierRuns(Enum):
 
     # exist, may_have_part, have_part
     NONE = False, False, False
+    """This is the first run."""
     UNDONE = True, False, False
+    """The store holds nothing of the earlier runs."""
     IN_DOUBT = True, True, False
+    """Nothing is known to be committed, but one commit has an unknown outcome."""
     COMMITTED = True, True, True
     """At least a part of an earlier run is committed."""
 

@@ -27,7 +27,7 @@ from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.errors import InvalidArgument
 
-ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
+REGULAR_EXCEPTIONS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """The exceptions that end a method in the regular way, so that its changes are committed. Ray raises the last three to
 cancel a call or to exit an actor. But a `SystemExit` with an error code is no regular end (`is_a_crash`)."""
 
@@ -39,7 +39,7 @@ def is_a_crash(failure: BaseException) -> bool:
     code 0, which is a regular end."""
     if isinstance(failure, SystemExit):
         return bool(failure.code)
-    return not isinstance(failure, ENDINGS)
+    return not isinstance(failure, REGULAR_EXCEPTIONS)
 
 
 @dataclass(slots=True)

@@ -118,7 +118,7 @@ class BodyMutex:
                 holder.blocks_since_s = now_s
             blocked_s = now_s - holder.blocks_since_s
         if holder.call is not None and holder.call.warn_if_slow is not None:
-            return SLOW_S  # the holder delivers a message, and messages/delivery.py has its own warning
+            return SLOW_S  # the holder delivers a message, and messages/blocked_calls.py has its own warning
         # In an actor without an event loop, a call waits here only if the actor runs its calls in several threads.
         is_threaded = waiting is not None and not self._is_used_on_a_loop
         if is_threaded:

@@ -1,16 +1,24 @@
 """Interleaves a durable actor's calls and asyncio tasks, and knows at each moment whose code is running.
 
-Suppose that call A changes an attribute and awaits, and call B runs meanwhile. A commit has to know which call made
-which change. So the `Scheduler` drives each coroutine itself, one *step* at a time: a step is the code between two
-suspensions. Each step takes the actor's mutex, and is announced to the `StepObserver` (commit/live.py). A task factory
-on the event loop makes the scheduler drive the tasks that a method starts, too.
+A commit has to know which call made which change. So the `Scheduler` drives each coroutine itself, one *step* at a
+time: a step is the code between two suspensions. Each step takes the actor's mutex, and is announced to the
+`StepObserver` (commit/live.py). For example:
 
-An ordinary async method gives the mutex up at each suspension, so calls overlap as in the plain class. A *hold* keeps
-the mutex across suspensions, for one call and the tasks that it starts meanwhile, as `@kv.exclusive` requires.
+1. Call A begins a step, and sets `self.x = 1`.
+2. A awaits, which ends the step and releases the mutex.
+3. Call B begins a step. Before B's code runs, the observer makes a dirty check, and notes A as the author of `x`.
 
-A context variable holds a `Scope`, which names the call and the hold to which the running code belongs, so tasks
-inherit both. A task that outlives its call is *background work*. Background work runs without the mutex if its
-coroutine does not refer to the actor (`is_foreign`), like the task of a client library.
+A task factory on the event loop makes the scheduler drive the tasks that a method starts, too.
+
+A context variable holds a `Scope`, which names the call to which the running code belongs. Tasks inherit the scope. A
+task that outlives its call is *background work*. A task is *foreign* if its coroutine does not refer to the actor, like
+the task of a client library.
+
+    the running code                               has the mutex
+    an ordinary async method, and its tasks        for each step, so calls overlap as in the plain class
+    a method with `@kv.exclusive`, and its tasks   from the method's beginning to its end, across suspensions: a *hold*
+    background work that is not foreign            for each step
+    background work that is foreign                not for its own steps
 
 When a failed commit discards the object, `cancel_all` cancels the object's running methods and tasks.
 """
@@ -67,7 +75,7 @@ class Scope:
 
 
 @dataclass(slots=True)
-class _Task:
+class _TaskDetails:
     """What the scheduler knows of an asyncio task: the user's coroutine, and the call in which the task began."""
 
     coroutine: Coroutine[Any, Any, Any]
@@ -96,27 +104,31 @@ class Scheduler:
         """Returns the user's object. `detach` replaces this function by one that does not keep the object alive."""
         self._observer = observer
         self._present_scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
-        self._no_call = Scope(self.background)
+        self._background_scope = Scope(self.background)
         """The scope of code that has inherited none."""
-        self._thread_id: int | None = None
+
+        # Who has the mutex.
+        self._step_thread_id: int | None = None
         """The thread that runs the present step."""
         self._hold: object | None = None
         """The token of the hold that has the mutex now; None: there is no hold."""
-        self._bodies: dict[asyncio.Task[Any], _Task] = {}
+
+        # The running asyncio tasks.
+        self._body_tasks: dict[asyncio.Task[Any], _TaskDetails] = {}
         """The tasks in which Ray runs the async methods, while their bodies run."""
-        self._children: dict[asyncio.Task[Any], _Task] = {}
+        self._started_tasks: dict[asyncio.Task[Any], _TaskDetails] = {}
         """The running tasks that the object's code has started."""
         self._cancelled: set[ActorCall] = set()
         """The calls whose bodies `cancel_all` has cancelled."""
-        self._has_ended = False
+        self._is_discarded = False
         """Whether `cancel_all` was called. Bodies and tasks that begin later are cancelled too, except tasks that do
         not refer to the actor."""
 
-    # -- what the running code is part of -----------------------------------------------------------------------------
+    # -- to what the running code belongs -----------------------------------------------------------------------------
 
     @property
     def scope(self) -> Scope:
-        return self._present_scope.get() or self._no_call
+        return self._present_scope.get() or self._background_scope
 
     @property
     def has_scope(self) -> bool:
@@ -132,7 +144,7 @@ class Scheduler:
         """Whether the running code has the mutex: as a part of the present hold, or else as the present step."""
         if self._hold is not None:
             return self.scope.hold is self._hold
-        return self._thread_id == threading.get_ident()
+        return self._step_thread_id == threading.get_ident()
 
     def is_in_hold(self) -> bool:
         """Whether the running code is part of the hold that has the mutex now, so that no other call can run."""
@@ -141,49 +153,7 @@ class Scheduler:
     def is_step_thread(self) -> bool:
         """Whether this thread runs the present step. A thread of `asyncio.to_thread` inherits the scope of a hold, so
         `holds_mutex` is true there, but this is false."""
-        return self._thread_id == threading.get_ident()
-
-    def _all_tasks(self) -> list[_Task]:
-        """Returns the bodies and the tasks that they have started. The dicts are copied first, here and below, because
-        the event loop may change them while another thread asks."""
-        return [*self._bodies.copy().values(), *self._children.copy().values()]
-
-    def coroutines(self) -> list[Any]:
-        """Returns the coroutines and generators of the object's calls and tasks. A dirty check looks in them for the
-        holders of locks, and a start for saved objects that `__init__` has handed to a task."""
-        coroutines = [task.coroutine for task in self._all_tasks()]
-        return [*coroutines, *self.generators.copy().values()]
-
-    def open_calls(self) -> list[ActorCall]:
-        """Returns the async calls and the streams whose bodies have begun and not ended. If a thread without a scope
-        invokes a method, commit/live.py counts all these calls as possible authors of the thread's changes."""
-        async_calls = [body.call for body in self._bodies.copy().values()]
-        streams = list(self.generators.copy())
-        return async_calls + streams
-
-    def tasks_of(self, call: ActorCall) -> dict[asyncio.Task[Any], Any]:
-        """Returns the task of the call's body and those that the call has started, each with its coroutine."""
-        tasks = self._bodies | self._children
-        return {task: details.coroutine for task, details in tasks.items() if details.call is call}
-
-    def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
-        """Returns the coroutines and generators that cannot continue while this call keeps the mutex. If one of them
-        holds a lock for which the call waits, that is a deadlock (messages/lock_waits.py)."""
-        stopped = []
-        for task in self._all_tasks():
-            # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
-            needs_mutex = not task.is_foreign or task.belongs_to_open_call
-            if needs_mutex and task.call is not call:
-                stopped.append(task.coroutine)
-        return [*stopped, *self.generators.copy().values()]
-
-    def task_starters(self) -> list[ActorCall]:
-        """Returns the calls that have started the running tasks which refer to the actor."""
-        return [task.call for task in self._children.copy().values() if not task.is_foreign]
-
-    @property
-    def has_tasks(self) -> bool:
-        return bool(self._children)
+        return self._step_thread_id == threading.get_ident()
 
     def scoped(self, scope: Scope) -> _Scoped:
         """Returns a context manager whose block runs in this scope. This scheduler drives the tasks that the block
@@ -200,6 +170,50 @@ class Scheduler:
         if not isinstance(factory, _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory))
 
+    # -- the running tasks ---------------------------------------------------------------------------------------------
+
+    def _all_tasks(self) -> list[_TaskDetails]:
+        """Returns the bodies and the tasks that they have started. The dicts are copied first, here and below, because
+        the event loop may change them while another thread asks."""
+        return [*self._body_tasks.copy().values(), *self._started_tasks.copy().values()]
+
+    def coroutines(self) -> list[Any]:
+        """Returns the coroutines and generators of the object's calls and tasks. A dirty check looks in them for the
+        holders of locks, and a start for saved objects that `__init__` has handed to a task."""
+        coroutines = [task.coroutine for task in self._all_tasks()]
+        return [*coroutines, *self.generators.copy().values()]
+
+    def open_calls(self) -> list[ActorCall]:
+        """Returns the async calls and the streams whose bodies have begun and not ended. If a thread without a scope
+        invokes a method, commit/live.py counts all these calls as possible authors of the thread's changes."""
+        async_calls = [body.call for body in self._body_tasks.copy().values()]
+        streams = list(self.generators.copy())
+        return async_calls + streams
+
+    def tasks_of(self, call: ActorCall) -> dict[asyncio.Task[Any], Any]:
+        """Returns the task of the call's body and those that the call has started, each with its coroutine."""
+        tasks = self._body_tasks | self._started_tasks
+        return {task: details.coroutine for task, details in tasks.items() if details.call is call}
+
+    def coroutines_stopped_by(self, call: ActorCall) -> list[Any]:
+        """Returns the coroutines and generators that cannot continue while this call keeps the mutex. If one of them
+        holds a lock for which the call waits, that is a deadlock (messages/lock_waits.py)."""
+        stopped = []
+        for task in self._all_tasks():
+            # A task that does not refer to the actor needs the mutex only while its call is open (`_needs_mutex`).
+            needs_mutex = not task.is_foreign or task.belongs_to_open_call
+            if needs_mutex and task.call is not call:
+                stopped.append(task.coroutine)
+        return [*stopped, *self.generators.copy().values()]
+
+    def task_starters(self) -> list[ActorCall]:
+        """Returns the calls that have started the running tasks which refer to the actor."""
+        return [task.call for task in self._started_tasks.copy().values() if not task.is_foreign]
+
+    @property
+    def has_tasks(self) -> bool:
+        return bool(self._started_tasks)
+
     # -- steps and holds ----------------------------------------------------------------------------------------------
 
     async def acquire_for_step(self, waiter: CallWaiter, name: str) -> None:
@@ -209,23 +223,23 @@ class Scheduler:
 
     def begin_step(self) -> None:
         """Notes that a step begins in this thread, and tells the observer. The caller has acquired the mutex."""
-        self._thread_id = threading.get_ident()
+        self._step_thread_id = threading.get_ident()
         self._observer.before_step(self.call)
 
     @contextlib.contextmanager
     def as_holder(self) -> Iterator[None]:
         """Marks this thread as the holder of the mutex, which it has acquired, without beginning a step. A dirty check
         needs that, because `__getstate__` may invoke the actor's methods."""
-        self._thread_id = threading.get_ident()
+        self._step_thread_id = threading.get_ident()
         try:
             yield
         finally:
-            self._thread_id = None
+            self._step_thread_id = None
 
     def end_step(self) -> None:
         """Ends the step and releases the mutex, unless a hold keeps it."""
-        if self._hold is None and self._thread_id == threading.get_ident():
-            self._thread_id = None
+        if self._hold is None and self._step_thread_id == threading.get_ident():
+            self._step_thread_id = None
             self.mutex.release()
 
     def hold(self) -> contextlib.AbstractContextManager[None]:
@@ -269,13 +283,13 @@ class Scheduler:
         task = asyncio.current_task()
         call = self.scope.call
         assert task is not None
-        self._bodies[task] = _Task(coroutine, call, is_foreign=False)
-        if self._has_ended:  # another thread has called `cancel_all` since this step began
+        self._body_tasks[task] = _TaskDetails(coroutine, call, is_foreign=False)
+        if self._is_discarded:  # another thread has called `cancel_all` since this step began
             self._cancel_soon(task)
         try:
             return await self._steps(coroutine, call.name)
         finally:
-            del self._bodies[task]
+            del self._body_tasks[task]
             if call in self._cancelled:
                 # Take back the cancellation by `cancel_all`, because the call may run again in this task.
                 remaining_cancellations = task.uncancel()
@@ -346,16 +360,16 @@ class Scheduler:
         `create`: makes a task as the event loop would without `_TaskFactory`."""
         is_foreign = not _refers_to(coroutine, self._actor())
         task = create(self.run_task(coroutine, is_foreign=is_foreign))
-        self._children[task] = _Task(coroutine, self.scope.call, is_foreign)
+        self._started_tasks[task] = _TaskDetails(coroutine, self.scope.call, is_foreign)
         task.add_done_callback(self._forget, context=Context())
-        if self._has_ended and not is_foreign:
+        if self._is_discarded and not is_foreign:
             self._cancel_soon(task)
         return task
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         # A task that is cancelled before its first step never starts the user's coroutine. Closing the coroutine
         # prevents Python's warning that it was never awaited.
-        self._children.pop(task).coroutine.close()
+        self._started_tasks.pop(task).coroutine.close()
 
     # -- the end of the object ----------------------------------------------------------------------------------------
 
@@ -367,8 +381,8 @@ class Scheduler:
 
         `has_neighbours`: whether other durable objects share the process, as entities do. A task that does not refer to
         the actor is then never cancelled, because it may serve all of them, like the task of a shared HTTP client."""
-        self._has_ended = True
-        for task, details in (*self._bodies.copy().items(), *self._children.copy().items()):
+        self._is_discarded = True
+        for task, details in (*self._body_tasks.copy().items(), *self._started_tasks.copy().items()):
             has_own_starter = details.call is constructor or details.belongs_to_open_call
             serves_only_this_object = has_own_starter and not has_neighbours
             if not details.is_foreign or serves_only_this_object:
@@ -385,10 +399,10 @@ class Scheduler:
             task.get_loop().call_soon_threadsafe(self._cancel, task, context=Context())
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
-        if task in self._bodies and self._bodies[task].call not in self._cancelled:
-            self._cancelled.add(self._bodies[task].call)
+        if task in self._body_tasks and self._body_tasks[task].call not in self._cancelled:
+            self._cancelled.add(self._body_tasks[task].call)
             task.cancel()
-        elif task in self._children:
+        elif task in self._started_tasks:
             task.cancel()
 
     def has_cancelled(self, call: ActorCall) -> bool:

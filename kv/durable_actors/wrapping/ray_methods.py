@@ -1,8 +1,14 @@
 """Adapts the subclass that Ray makes of a durable class, so that whatever Ray lets a caller call is a durable call.
 
-`@ray.remote` derives a class from the user's class, and instantiates that subclass in the actor's process. Here, `cls`
-is usually Ray's subclass, and `cls.__base__` is the user's class. The object that Ray holds is the *facade*. It shares
-its attributes with an *inner object*, on which the methods run (wrappers.py).
+An actor has three classes, each derived from the one above it. For an async `Counter` with a sync method `add`:
+
+    class                in this file          made by         its `add` is
+    the user's class     `cls.__base__`        the user        sync
+    Ray's subclass       `cls`                 `@ray.remote`   async (`adapt`)
+    the facade's class   `facade_class(cls)`   this file       sync again
+
+The *facade* is the object that Ray holds. It shares its attributes with an *inner object* of the user's class, on which
+the methods run (wrappers.py).
 
 Ray reaches an actor's code in two ways, which need different forms of one method:
 
@@ -63,6 +69,9 @@ def reachable_members(cls: type) -> dict[str, Any]:
     return {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if name not in _UNREACHABLE}
 
 
+# -- Ray's subclass ----------------------------------------------------------------------------------------------------
+
+
 def adapt(cls: Any, *, is_async: bool) -> None:
     """Gives Ray's subclass the functions that Ray invokes, and makes the subclass create objects of the facade's class.
     wrappers.py calls this when `ray.remote` derives the subclass. `is_async`: whether the actor has an event loop."""
@@ -81,8 +90,8 @@ def adapt(cls: Any, *, is_async: bool) -> None:
 
     for name, member in reachable_members(cls.__base__).items():
         _adapt_member(cls, name, member, is_async=is_async)
-    setattr(cls, CONFIRM, _added_entry(CONFIRM, confirm, is_async=is_async))
-    setattr(cls, DELIVER, _added_entry(DELIVER, deliver, is_async=is_async))
+    setattr(cls, CONFIRM, _added_method(CONFIRM, confirm, is_async=is_async))
+    setattr(cls, DELIVER, _added_method(DELIVER, deliver, is_async=is_async))
     ray_internals.wrap_function_calls(cls, wrap_ray_call)
     cls.__new__ = staticmethod(new)
 
@@ -102,7 +111,7 @@ def _adapt_member(cls: type, name: str, member: object, *, is_async: bool) -> No
         setattr(cls, name, decorator(_counted(name, member.__func__)))
 
 
-def _added_entry(
+def _added_method(
     name: str, serve: Callable[[object, CallWaiter, Any], Coroutine[Any, Any, Any]], *, is_async: bool
 ) -> Callable[..., Any]:
     """Returns a sync or async method called `name`, which passes its one argument to `serve`."""
@@ -113,9 +122,12 @@ def _added_entry(
     async def call_async(self: Any, argument: Any) -> Any:
         return await serve(self, Suspending(), argument)
 
-    entry = call_async if is_async else call
-    entry.__name__ = name
-    return entry
+    method = call_async if is_async else call
+    method.__name__ = name
+    return method
+
+
+# -- the facade's class ------------------------------------------------------------------------------------------------
 
 
 @functools.lru_cache(256)
@@ -184,6 +196,9 @@ def inspected(facade: object, method: Callable[[Any], Any], fallback: object) ->
         IS_INSPECTING.reset(token)
 
 
+# -- code that runs outside any durable call ---------------------------------------------------------------------------
+
+
 def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a function that Ray runs outside any durable call, such as a static method. If the function kills the
     process too often, the wrapper raises instead of running it again (start/crashes.py)."""
@@ -198,6 +213,9 @@ def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.Abstra
         if instance.process.has_own_process:
             return instance.counting_deaths(name, is_stream=is_stream)
     return contextlib.nullcontext()
+
+
+# -- `__kv_committed__`, `__kv_deliver__` and `__ray_shutdown__` -------------------------------------------------------
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -221,6 +239,9 @@ def before_exit(facade: object) -> None:
         instance.before_exit()
     if instance is not None and instance.live is not None:
         instance.live.current.meter.flush()
+
+
+# -- `__ray_call__` ----------------------------------------------------------------------------------------------------
 
 
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:

@@ -79,22 +79,6 @@ def instance_of(facade: object) -> DurableInstance | None:
     return INSTANCES.get(id(facade))
 
 
-def choose_process(facade: object) -> Process:
-    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`.
-
-    Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
-    without a `key=` that are created inside Ray tasks would all share one state."""
-    cls = type(facade)
-    if not ray_internals.is_actor_class(cls):
-        if getattr(cls, SETTINGS).key is None:
-            libraries.require_driver(cls)
-        return LocalProcess(key=cls.__name__)
-    if not ray_internals.is_own_actor(facade):
-        return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own
-    libraries.require_no_deployment_actor(cls)
-    return ray_process.RayProcess()
-
-
 # -- the class --------------------------------------------------------------------------------------------------------
 
 
@@ -149,7 +133,7 @@ def _copy_signatures(cls: type) -> None:
                     vars(member)["__signature__"] = signature
 
 
-def _functions(cls: type) -> dict[str, Any]:
+def _callable_methods(cls: type) -> dict[str, Any]:
     """Returns the methods that can be calls. That excludes static methods, class methods, and the special methods that
     are not in `SPECIAL_METHODS`."""
     functions = {}
@@ -165,7 +149,7 @@ def _functions(cls: type) -> dict[str, Any]:
 
 def methods_of(cls: type) -> dict[str, Method]:
     """Returns the methods of a durable class that can be calls, by name."""
-    functions = _functions(cls)
+    functions = _callable_methods(cls)
     return {name: getattr(function, WRAPPED) for name, function in functions.items() if hasattr(function, WRAPPED)}
 
 
@@ -185,7 +169,7 @@ def _wrap_methods(cls: type[Any]) -> None:
     is_unwrapped = inspect.isfunction(finalizer) and not hasattr(finalizer, WRAPPED)
     if is_unwrapped and not inspect.iscoroutinefunction(finalizer):
         cls.__del__ = _finalizer(cls.__del__)
-    functions = _functions(cls)
+    functions = _callable_methods(cls)
     functions["__init__"] = cls.__init__
     for name, present in functions.items():
         _wrap_method(cls, name, present)
@@ -194,7 +178,8 @@ def _wrap_methods(cls: type[Any]) -> None:
 def _wrap_method(cls: type, name: str, present: Callable[..., Any]) -> None:
     """Replaces one method by its wrapper. `present`: what the class has under this name now.
 
-    The wrapper of an inherited method wraps a *forwarder*: a function that only calls the method through `super`."""
+    Suppose that the durable class `Counter` inherits `add` from a plain `Base`, which must stay unchanged. `Base.add`
+    is the *definition*. `Counter` gets a wrapper around a *forwarder*: a function that only calls `super().add`."""
     definition = _definition(cls, name)
     if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
         return  # the class has a wrapper of this very definition already
@@ -218,16 +203,15 @@ def _replace_descriptors(cls: type) -> None:
         is_descriptor = hasattr(type(member), "__get__")
         if is_static or not is_descriptor:
             continue
-        # `shown` is the function that Ray would find on the class.
         # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
-        shown = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
-        if inspect.isfunction(shown):
-            setattr(cls, name, _as_function(member, shown, name))
+        seen_by_ray = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
+        if inspect.isfunction(seen_by_ray):
+            setattr(cls, name, _as_function(member, seen_by_ray, name))
 
 
-def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Callable[..., Any]:
+def _as_function(descriptor: Any, seen_by_ray: Callable[..., Any], name: str) -> Callable[..., Any]:
     """Returns a function that invokes the descriptor. It takes its docstring, and the options of decorators such as
-    `kv.once` and `ray.method`, from `shown`."""
+    `kv.once` and `ray.method`, from `seen_by_ray`."""
 
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return descriptor.__get__(self, type(self))(*args, **kwargs)
@@ -235,12 +219,12 @@ def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Calla
     async def async_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return await method(self, *args, **kwargs)
 
-    function = async_method if inspect.iscoroutinefunction(shown) else method
+    function = async_method if inspect.iscoroutinefunction(seen_by_ray) else method
     function.__name__ = name
-    function.__doc__ = shown.__doc__
-    marks = {key: value for key, value in vars(shown).items() if key.startswith(MARKS)}
+    function.__doc__ = seen_by_ray.__doc__
+    marks = {key: value for key, value in vars(seen_by_ray).items() if key.startswith(MARKS)}
     vars(function).update(marks)
-    vars(function).update(ray_internals.method_options(shown))
+    vars(function).update(ray_internals.method_options(seen_by_ray))
     return function
 
 
@@ -361,6 +345,22 @@ async def _start(
     instance = _new_instance(construction, settings, process, share_attributes)
     INSTANCES[id(facade)] = instance
     await instance.start(waiter)
+
+
+def choose_process(facade: object) -> Process:
+    """Returns a `RayProcess` if the facade is this process's Ray actor, and otherwise a `LocalProcess`.
+
+    Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
+    without a `key=` that are created inside Ray tasks would all share one state."""
+    cls = type(facade)
+    if not ray_internals.is_actor_class(cls):
+        if getattr(cls, SETTINGS).key is None:
+            libraries.require_driver(cls)
+        return LocalProcess(key=cls.__name__)
+    if not ray_internals.is_own_actor(facade):
+        return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own
+    libraries.require_no_deployment_actor(cls)
+    return ray_process.RayProcess()
 
 
 def _track_facade(facade: object) -> Callable[[], object | None]:

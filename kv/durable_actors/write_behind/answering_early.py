@@ -6,7 +6,7 @@ With `@kv.durable(write_behind_s=0.05)`, `add()` answers at once, and its change
 - If the store falls behind, new calls wait until the oldest answered calls are committed (`ready`).
 - If a commit fails, the answered calls in it are lost. The next caller gets `ChangesLost` (`_before_new_call`), and for
   ten seconds every call waits for its commit (`_adopt`).
-- At the end of a caller's `kv.committed` block, the answered calls are committed (`confirm`).
+- At the end of a caller's `kv.committed` block, the answered calls are committed (`exit_block`).
 - Before the process exits, the answered calls are committed too (`before_exit`).
 
 The cause of a loss is kept in the actor's crash history (`_crashes`, start/crashes.py) until a caller has been told.
@@ -62,26 +62,27 @@ class WriteBehindInstance(DurableInstance):
             live.learn_from(self.live)
         # The new object follows a failed commit: of this process's previous object, or of the previous process.
         if self.live is not None or self._crashes.loss is not None:
-            live.pause_until_s = time.monotonic() + CAUTION_S
+            live.calls_wait_until_s = time.monotonic() + CAUTION_S
         super()._adopt(live)
 
-    def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
+    def _prepare_run(
+        self, live: LiveObject, method: Method, call: ActorCall, run_arguments: Arguments | None
+    ) -> Arguments | None:
         """Decides whether the call may share one dirty check with other answered calls (deferring.py). Returns the
-        arguments with which the call can run again if its run is undone; None: no copy is kept. `given`: the arguments
-        of this run.
+        arguments with which the call can run again if its run is undone; None: no copy is kept.
 
         A call that already runs again never shares, so that a dirty check of its own shows whether it is at fault."""
         assert isinstance(live, WriteBehindObject)
-        if call.earlier_runs.exist or not live.may_share(method):
-            return super()._prepare(live, method, call, given)
+        if call.earlier_runs.exist or not live.may_share_dirty_check(method):
+            return super()._prepare_run(live, method, call, run_arguments)
         call.sharing = MAY_SHARE
-        if given is None or are_scalars(given):
-            return given
+        if run_arguments is None or are_scalars(run_arguments):
+            return run_arguments
         # Copying the arguments can cost more than the call. The copy is needed only if the call may have to run again:
         # because an overlapping call's commit is rejected, or because this call compares the head key and finds that
         # the state was replaced.
         may_run_again = live.must_check_owner() or not self.process.takes_one_call_at_a_time()
-        return copy_arguments(given) if may_run_again else None
+        return copy_arguments(run_arguments) if may_run_again else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """Raises `ChangesLost` if answered calls were lost, and no caller has been told yet.
@@ -90,9 +91,9 @@ class WriteBehindInstance(DurableInstance):
         raft-actors makes itself, such as a message's delivery, or the commit after `__ray_call__`, whose method has no
         name."""
         if self._crashes.loss is not None and method.name and not method.is_delivery:
-            self._raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
+            self._raise_unreported_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
 
-    def _raise_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:
+    def _raise_unreported_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:
         """Raises `ChangesLost` if there is a loss of which no caller has been told. `rejected`: names the call or block
         that is therefore not run. `is_in_doubt`: whether an earlier run of that call may be partly committed."""
         cause = self._crashes.take_loss()
@@ -104,13 +105,13 @@ class WriteBehindInstance(DurableInstance):
                 outcome="unknown" if is_in_doubt else "not_done",
             )
 
-    async def _commit(
+    async def _wait_for_commit(
         self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint, hooks: CallHooks
     ) -> bool:
         """Waits for the call's commit, unless `end_call` (deferring.py) has decided that the call answers at once."""
         if checkpoint is ANSWER_NOW:
             return True
-        return await super()._commit(waiter, live, call, checkpoint, hooks)
+        return await super()._wait_for_commit(waiter, live, call, checkpoint, hooks)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
         """Returns the object on which a call runs, like the base class. But first waits while an answered call has been
@@ -144,21 +145,22 @@ class WriteBehindInstance(DurableInstance):
                 )
             await waiter.wait(drained, finite_s(left_s))
 
-    async def confirm(self, waiter: CallWaiter, object_id: str | None) -> str | None:
-        """Answers the two calls of a `kv.committed` block (confirmation.py).
+    async def enter_block(self, waiter: CallWaiter) -> str:
+        """Begins a caller's `kv.committed` block (confirmation.py), and returns the present object's id. Raises
+        `ChangesLost` if no caller has been told of an earlier loss."""
+        ready = await super().ready(waiter, ActorCall("kv.committed"))
+        assert isinstance(ready, WriteBehindObject)
+        self._raise_unreported_loss("the kv.committed block")
+        return ready.id
 
-        At the block's entry, `object_id` is None, and the result is the present object's id. At the exit, `object_id`
-        is that id, and the same object must commit its answered calls. Raises `ChangesLost` otherwise."""
-        if object_id is None:
-            ready = await super().ready(waiter, ActorCall("kv.committed"))
-            assert isinstance(ready, WriteBehindObject)
-            self._raise_loss("the kv.committed block")
-            return ready.id
+    async def exit_block(self, waiter: CallWaiter, object_id: str) -> None:
+        """Commits the answered calls of the object whose id `enter_block` has returned. Raises `ChangesLost` if that
+        object was replaced, or cannot commit."""
         live = self.live
         if live is not None and live.id == object_id:
-            is_committed = await live.commit_answered(waiter, compares=True)
+            is_committed = await live.commit_answered(waiter, checks_owner=True)
             if is_committed:
-                return object_id
+                return
         cause = self._crashes.take_loss() or f"the actor has restarted, a commit has failed, or {STATE_REPLACED}"
         raise block_not_committed(cause)
 
@@ -172,7 +174,7 @@ class WriteBehindInstance(DurableInstance):
         live = self.live
         if live is None:
             return
-        live.pause_until_s = math.inf  # from now on, every call waits for its commit
+        live.calls_wait_until_s = math.inf  # from now on, every call waits for its commit
         # A commit keeps trying through any outage of the store, but the exit must not hang. So another thread commits,
         # and this thread waits only for `timeout_s`.
         thread = threading.Thread(target=run, args=[live.commit_answered(Blocking())], daemon=True)

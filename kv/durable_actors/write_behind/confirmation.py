@@ -31,11 +31,14 @@ from raft_actors.network.actors import head_timeout, result_of
 
 
 async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
-    """Runs in the actor, and answers the entry or the exit of a block (`WriteBehindInstance.confirm`). Returns None for
-    an actor without write-behind, whose answered calls are always committed already."""
-    if isinstance(instance, WriteBehindInstance):
-        return await instance.confirm(waiter, object_id)
-    return None
+    """Runs in the actor, and answers the entry (`object_id` is None) or the exit of a block. Returns the object's id,
+    or None for an actor without write-behind, whose answered calls are always committed already."""
+    if not isinstance(instance, WriteBehindInstance):
+        return None
+    if object_id is None:
+        return await instance.enter_block(waiter)
+    await instance.exit_block(waiter, object_id)
+    return object_id
 
 
 class committed:

@@ -9,12 +9,12 @@ owed. A crash therefore loses a call's record and its changes together, and no r
 
 When its method has ended, a call takes one of three paths (`end_call`):
 
-- Usually the call answers at once, and leaves its changes to the timer's dirty check (`may_share`). It is not yet known
-  whether the call has changed anything, so even a read gets a record.
-- A generator, or a method with large results, runs a dirty check of its own before it answers. If the call has only
-  read, it then needs no record, and its result is not stored.
-- The call waits for its commit, as without write-behind, if it uses `kv.once`, `kv.enqueue` or `kv.send`, if it is a
-  generator that has changed something, or if answering early is too risky at present (`_admit_answer`).
+1. *Answer, and check later.* This is the usual path: the call leaves its changes to the timer's dirty check. It is not
+   yet known whether the call has changed anything, so even a read gets a record.
+2. *Check, and answer.* A generator, or a method with large results, runs a dirty check of its own. If the call has only
+   read, it then needs no record, and its result is not stored.
+3. *Wait for the commit*, as without write-behind. A call does so if it uses `kv.once`, `kv.enqueue` or `kv.send`, if it
+   is a generator that has changed something, or if answering early is too risky at present (`_try_answer_early`).
 
 Suppose that an operator replaces an idle actor's state by a copy, and the actor then gets only reads. The actor would
 notice the copy at its next commit, but it has nothing to commit. So the actor trusts its memory only during its
@@ -84,28 +84,34 @@ class WriteBehindObject(LiveObject):
         """Identifies this object to a `kv.committed` block. No other object has this id, in any process."""
         self.age_s_max: Final = settings.write_behind_s + GRACE_S
         """Calls wait once the oldest unsaved answer is older than this."""
-        self.pause_until_s = 0.0
+        self.calls_wait_until_s = 0.0
         """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
-        self._delay_s = settings.write_behind_s
-        self._paced_delay_s = 0.0
-        """The timer's least delay, from the duration of its last dirty check (`PACE_FACTOR`)."""
-        self._paced_until_s = 0.0
-        """The timer's dirty check does not begin before this time of the monotonic clock. A call sets it after running
-        a dirty check because of `must_check_owner`, so that the two checks do not follow each other at once."""
+
+        # The calls that have answered, and are not yet in a queued checkpoint.
         self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
         self._owes_dirty_check = False
         """Whether calls have been answered since the last dirty check."""
-        self._possible_read: str | None = None
+        self._possible_read_id: str | None = None
         """The id of the only call since the last dirty check. If the owed dirty check finds no change, that call has
         only read, and its record is dropped. None: there is no such call, or there are several."""
-        self._result_bytes = 0
+        self._unsent_result_bytes = 0
         """The size of the results in `unsent`."""
+
+        # What is known about the methods.
         self._method_needs_commit: dict[str, bool] = {}
         """By name: whether a method is known to use `kv.once`, `kv.enqueue` or `kv.send`."""
         self._methods_with_large_results: set[str] = set()
         """The methods that have returned a large result, or one that cannot be stored."""
+
+        # The timer that commits the answered calls.
+        self._write_behind_s = settings.write_behind_s
+        self._timer_delay_s_min = 0.0
+        """The timer's least delay, from the duration of its last dirty check (`PACE_FACTOR`)."""
+        self._timer_not_before_s = 0.0
+        """The timer's dirty check does not begin before this time of the monotonic clock. A call sets it after running
+        a dirty check because of `must_check_owner`, so that the two checks do not follow each other at once."""
         self._is_timer_set = False
         self._timer_loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which the timer is set. None: the timer is a thread."""
@@ -117,13 +123,16 @@ class WriteBehindObject(LiveObject):
 
     # -- before a call's method runs -----------------------------------------------------------------------------------
 
-    def may_share(self, method: Method) -> bool:
+    def may_share_dirty_check(self, method: Method) -> bool:
         """Whether a call of this method may share a dirty check with the answered calls before it. Any thread may ask.
 
-        A method that lets other calls run before it ends, as at an `await`, may not share. Suppose that such a call
-        only waits. The next dirty check would find the earlier calls' changes, count the waiting call as an author, and
-        give it a *partial* record, which says that an unfinished call has changed the state. After a crash, its retry
-        would then raise `Interrupted` needlessly."""
+        A method that lets other calls run before it ends, as at an `await`, may not share. Otherwise:
+
+        1. Call A changes an attribute, and answers.
+        2. Call B begins without a dirty check, changes nothing, and awaits.
+        3. The timer's dirty check finds A's change, and counts B as an author too. B gets a *partial* record, which
+           says that an unfinished call has changed the state.
+        4. The process crashes. B's retry finds that record, and raises `Interrupted` needlessly."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
         if method.name in self._methods_with_large_results:
@@ -140,8 +149,12 @@ class WriteBehindObject(LiveObject):
 
     def _must_calls_wait(self) -> bool:
         """Whether all calls wait for their commit at present. They do if the next commit may be rejected, for example
-        by a full queue for one of its items, and until `pause_until_s`."""
-        return bool(self.unsent.outgoing) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
+        by a full queue for one of its items, and until `calls_wait_until_s`."""
+        return (
+            bool(self.unsent.outgoing)
+            or self.committer.expects_rejection()
+            or time.monotonic() < self.calls_wait_until_s
+        )
 
     def _expects_commit(self, method: Method) -> bool:
         """Whether the method's calls will probably wait for their commit. The first guess looks for the names
@@ -163,7 +176,7 @@ class WriteBehindObject(LiveObject):
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
             call.sharing = HAS_SHARED if self._owes_dirty_check or unscheduled else MAY_SHARE
-            self._possible_read = None
+            self._possible_read_id = None
             return
         if call.method is not None and self._expects_commit(call.method):
             # This call may use `kv.enqueue`, and a full queue would reject its checkpoint. Give the answered calls a
@@ -191,13 +204,14 @@ class WriteBehindObject(LiveObject):
         if call.sharing.has_happened:
             must_record = True
 
+        # Some calls need to know at once whether they have changed anything.
         checks_owner = not skips_owner_check and self.must_check_owner()
         has_own_dirty_check = False
         if checks_owner:
             has_own_dirty_check = True
             began_s = time.monotonic()
             self.find_changes(call)
-            self._paced_until_s = _paced_delay_s(began_s) + time.monotonic()
+            self._timer_not_before_s = _paced_delay_s(began_s) + time.monotonic()
         elif not call.sharing.is_allowed and (method.is_generator or method.name in self._methods_with_large_results):
             has_own_dirty_check = True
             self.find_changes(call)
@@ -205,25 +219,24 @@ class WriteBehindObject(LiveObject):
         if call.needs_commit:
             self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
-            self.pause_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
+            self.calls_wait_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
 
-        # The third path: the call waits for its commit, or for a comparison of the head key.
+        # Path 3: wait for the commit, or for a comparison of the head key.
         must_commit = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
         must_compare = checks_owner and not self.unsent.changes
-        if must_commit or must_compare or not self._admit_answer():
+        if must_commit or must_compare or not self._try_answer_early():
             if not has_own_dirty_check:
                 self.find_changes(call)
             return self._queue_ending(call, ending, must_record=must_record, skips_owner_check=skips_owner_check)
 
         needs_record = must_record or call.has_changed
         if not has_own_dirty_check:
-            # The first path: the call gets a record in any case, which the owed dirty check drops again if the call
-            # proves to be the only one since the last check, and has changed nothing.
+            # Path 1: answer, and check later. That check may drop the record again (`_possible_read_id`).
             self._owes_dirty_check = True
-            self._possible_read = None if needs_record else call.id
+            self._possible_read_id = None if needs_record else call.id
             self._threads.poll(call)  # notes this call as the starter of any new thread
             self._record_answer(call, method, ending)
-        elif needs_record:  # the second path
+        elif needs_record:  # path 2: the call was checked above
             self._record_answer(call, method, ending)
         call.measured.answers_early()
         return ANSWER_NOW
@@ -235,7 +248,7 @@ class WriteBehindObject(LiveObject):
         recorded = call.final_record(ending, self.codec)
         self.unsent.endings[call.id] = recorded
         recorded.was_raised = ending.failure is not None
-        self._result_bytes += len(recorded.data or b"")
+        self._unsent_result_bytes += len(recorded.data or b"")
         may_be_large = recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX
         if may_be_large and ending.failure is None:
             self._methods_with_large_results.add(method.name)
@@ -246,18 +259,20 @@ class WriteBehindObject(LiveObject):
             return False
         if not skips_owner_check and self.must_check_owner():
             return False
-        return self._admit_answer()
+        return self._try_answer_early()
 
-    def _admit_answer(self) -> bool:
+    def _try_answer_early(self) -> bool:
         """Returns whether a call may answer before its commit. If so, makes sure that the timer is set for that
         commit."""
-        if self.is_discarded or self._must_calls_wait() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
+        if self.is_discarded or self._must_calls_wait() or self._unsent_result_bytes > UNSENT_RESULT_BYTES_MAX:
             return False
         is_timer_lost = self._timer_loop is not None and self._timer_loop.is_closed()
         if not self._is_timer_set or is_timer_lost:
             self._timer_loop = cpython.running_loop() if self.is_async else None
             try:
-                self.timers.run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
+                self.timers.run_later(
+                    self._timer_loop, max(self._write_behind_s, self._timer_delay_s_min), self._commit_on_time
+                )
             except RuntimeError:  # the process can start no thread
                 return False
             self._is_timer_set = True
@@ -276,10 +291,10 @@ class WriteBehindObject(LiveObject):
 
     def try_find_changes(self) -> bool:
         has_changes = super().try_find_changes()
-        if self._possible_read is not None and not has_changes:
-            self.unsent.endings.pop(self._possible_read, None)
+        if self._possible_read_id is not None and not has_changes:
+            self.unsent.endings.pop(self._possible_read_id, None)
         self._owes_dirty_check = False
-        self._possible_read = None
+        self._possible_read_id = None
         return has_changes
 
     def checkpoint(self, waiting: ActorCall, *, skips_owner_check: bool = False) -> StateCheckpoint:
@@ -289,7 +304,7 @@ class WriteBehindObject(LiveObject):
             # as an author.
             self._author = None
             self.find_changes(waiting)
-        self._result_bytes = 0
+        self._unsent_result_bytes = 0
         return super().checkpoint(waiting, skips_owner_check=skips_owner_check)
 
     def queue_deferred(self) -> None:
@@ -304,7 +319,7 @@ class WriteBehindObject(LiveObject):
 
     async def _commit_on_time(self, waiter: CallWaiter) -> None:
         """The timer's job. It first waits for the commit in flight, so that checkpoints do not pile up in an outage."""
-        left_s = self._paced_until_s - time.monotonic()
+        left_s = self._timer_not_before_s - time.monotonic()
         if left_s > 0:
             await waiter.wait(Latch(), left_s)  # a sleep: nothing opens this latch
         await self.committer.drain(waiter)
@@ -312,15 +327,15 @@ class WriteBehindObject(LiveObject):
             began_s = time.monotonic()
             self._is_timer_set = False
             self.queue_deferred()
-            self._paced_delay_s = _paced_delay_s(began_s)
+            self._timer_delay_s_min = _paced_delay_s(began_s)
 
-    async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
+    async def commit_answered(self, waiter: CallWaiter, *, checks_owner: bool = False) -> bool:
         """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.
-        `compares`: whether to compare the head key even if nothing is unsaved, since a restore may have undone a
+        `checks_owner`: whether to compare the head key even if nothing is unsaved, since a restore may have undone a
         commit."""
-        if compares or self.committer.answered_s is not None:
+        if checks_owner or self.committer.answered_s is not None:
             async with self._between_steps(waiter):
-                if compares:
+                if checks_owner:
                     # Count this request as an answered call, however old the unsaved answers are, so that
                     # `queue_deferred` queues a checkpoint.
                     self.committer.admit_answer(math.inf)

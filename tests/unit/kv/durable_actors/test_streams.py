@@ -108,7 +108,7 @@ def saved() -> Any:
 
 @pytest.fixture(autouse=True)
 def _one_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "COMPARE_EVERY_S", math.inf)
+    monkeypatch.setattr(streams, "OWNER_CHECK_EVERY_S", math.inf)
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -375,7 +375,7 @@ def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener, cls: t
 
 
 def test_the_stream_of_a_replaced_actor_ends(rig: DurableRig, stream: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "COMPARE_EVERY_S", 0)
+    monkeypatch.setattr(streams, "OWNER_CHECK_EVERY_S", 0)
     items = stream(feed := Feed(), reading)
     next(items)
     rig.actor = 2
