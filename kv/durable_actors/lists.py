@@ -36,7 +36,14 @@ ORDER: Final = "order"
 
 
 class ItemOrder:
-    """The numbers of a list's items, by position."""
+    """The numbers of a list's items, by position. Unused slots at the front (_) make changes there cheap:
+
+    after              `_numbers`                 `_gap`
+    three appends      [0, 1, 2]                  0
+    popleft()          [_, 1, 2]                  1
+    appendleft(x)      [-1, 1, 2]                 0
+    appendleft(y)      [_, _, _, -2, -1, 1, 2]    3
+    """
 
     def __init__(self, table: Table[Any, Any]) -> None:
         """Reads the order from a loaded table, or from an empty one."""
@@ -49,13 +56,12 @@ class ItemOrder:
         end = [number for number in unlisted if number >= lowest_listed]
         self._numbers: list[int] = front + middle + end
         self._gap = 0
-        """How many slots at the front of `_numbers` are unused. `popleft` widens this gap and `appendleft` narrows it,
-        so neither has to move the other numbers."""
-        self._unused_below = min([0, *unlisted, *listed])
-        self._unused_from = max([-1, *unlisted, *listed]) + 1
-        """An item at the front gets a new number below `_unused_below`, and any other item one from `_unused_from` on.
+        """How many slots at the front of `_numbers` are unused."""
+        self._lowest_number = min([0, *unlisted, *listed])
+        self._next_number = max([-1, *unlisted, *listed]) + 1
+        """An item at the front gets a new number below `_lowest_number`, and any other item one from `_next_number` on.
         So no number that `ORDER` lists is used again, even if its item is gone."""
-        self._is_unsaved = False
+        self._is_order_entry_stale = False
         """Whether `save` has to write or remove the entry `ORDER`."""
         self.lock: Final = threading.RLock()
         """Makes each change atomic for threads, as the changes of a built-in list are."""
@@ -78,43 +84,45 @@ class ItemOrder:
     def replace(self, start: int, stop: int, count: int) -> tuple[list[int], range]:
         """Replaces the numbers at these positions by `count` new ones. Returns the old and the new numbers."""
         old = self._numbers[self._gap + start : self._gap + stop]
-        after = len(self) - stop  # how many items follow the replaced ones
-        if start > 0 or after == 0:  # in the middle or at the end, or all items: the new items get higher numbers
-            new = range(self._unused_from, self._unused_from + count)
-            self._unused_from = new.stop
+        following_count = len(self) - stop
+        if start > 0 or following_count == 0:
+            # In the middle or at the end, or all items: the new items get higher numbers.
+            new = range(self._next_number, self._next_number + count)
+            self._next_number = new.stop
             self._numbers[self._gap + start : self._gap + stop] = new
-            breaks_ascending_order = count > 0 and after > 0  # `ORDER` has to be written
+            breaks_ascending_order = count > 0 and following_count > 0  # `ORDER` has to be written
             has_only_new_items = len(self) == count  # `ORDER` has to be removed
             if breaks_ascending_order or has_only_new_items:
-                self._is_unsaved = True
+                self._is_order_entry_stale = True
             return old, new
         # At the front: the new items get lower numbers, and take their slots from the gap.
-        new = range(self._unused_below - count, self._unused_below)
-        self._unused_below = new.start
+        new = range(self._lowest_number - count, self._lowest_number)
+        self._lowest_number = new.start
         numbers = self._numbers
         gap = self._gap + stop - count
-        if not 0 <= gap <= 2 * after:  # the gap is used up or wastes memory: make it as long as the remaining items
-            numbers = [0] * (after + count) + numbers[-after:]
-            gap = after
+        if not 0 <= gap <= 2 * following_count:
+            # The gap is used up or wastes memory: make it as long as the remaining items.
+            numbers = [0] * (following_count + count) + numbers[-following_count:]
+            gap = following_count
         # One statement, because an iterator in another thread reads `_numbers` and `_gap` without the lock.
         numbers[gap : gap + count], self._numbers, self._gap = new, numbers, gap
         return old, new
 
     def rearrange(self, numbers: list[int]) -> None:
         self._numbers, self._gap = numbers, 0  # one statement, as in `replace`
-        self._is_unsaved = True
+        self._is_order_entry_stale = True
 
     def save(self, table: Table[Any, Any]) -> None:
         """Brings the entry `ORDER` up to date. Each dirty check calls this, with the lock
         (state/changes/entries.py)."""
-        if not self._is_unsaved:
+        if not self._is_order_entry_stale:
             return
         numbers = self.numbers()
         if numbers == sorted(numbers):
             table.pop(ORDER, None)
         else:
             table[ORDER] = struct.pack(f"<{len(numbers)}q", *numbers)
-        self._is_unsaved = False
+        self._is_order_entry_stale = False
 
 
 @final

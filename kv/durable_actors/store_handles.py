@@ -40,7 +40,7 @@ def store_name_of(handle: StoreHandle) -> str:
 
 
 class OwnStore:
-    """The store that holds one object's state. state/objects/pickling.py saves a handle without its store's name if
+    """The store that holds one object's state. state/objects/reductions.py saves a handle without its store's name if
     this store `owns` the handle, and stored_names.py loads such a handle through `client`."""
 
     __slots__ = ("_holder", "_old_handles", "client")

@@ -153,7 +153,7 @@ def _has_own_key(path: str, value: object, bundled_bytes: int) -> bool:
         return not _is_small_attribute(path, len(value))
     if len(value) < bundled_bytes:  # a value that shrinks must not lose its compression to an unlucky sample
         return False
-    # A journal holds the diffs of a large container, and each call rewrites the journal's last page.
+    # A journal holds the diffs of a large container, and each call rewrites the journal's last segment.
     is_journal = path.startswith(CONTAINERS) and path.count("/") > 1
     return is_journal or not _is_worth_bundling(value)
 

@@ -9,30 +9,26 @@ Each entry of a `kv.Table` is pickled alone, so a restart would turn a shared ob
     self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
 
 An alias is pickled a second time, by the attributes' pickler, and a load takes the entry from that pickle. So aliases
-keep whatever they share with the attributes and with each other. To treat an entry as an alias means to pickle it in
-that way, although no attribute holds the whole entry.
+keep whatever they share with the attributes and with each other.
 
-The items of a `kv.List` are entries too, but what they share causes no error. Where a table's entry would cause the
-error, the item is treated as an alias, and so are the items and entries with which it shares the object:
+In three situations, those errors are not raised. The entries become *forced aliases* instead: they are pickled like
+aliases, although no attribute holds the whole entry. That is correct, but costs time at every dirty check.
 
-    self.waiting.append(self.jobs["a"])  # the item and the entry are pickled together, and load as one object
-
-Suppose that `self.waiting` holds the job "a", and a call then stores that job in the job "b", as in the third case.
-That is still an error. If it were accepted because of the list, the error would come later, in the innocent call that
-pops the item from the list.
-
-In two situations the sharing is *tolerated*: the error is not raised, and the entries are treated as aliases, which is
-correct but costs time at every dirty check:
-
+- The entry is the item of a `kv.List`, or shares a whole entry with such an item. For example, after
+  `self.waiting.append(self.jobs["a"])`, the item and the entry are pickled together, and load as one object.
 - `__setstate__` or a migration has caused the sharing. A restart must not fail on a state that was committed.
 - An entry holds another entry that is not evidently mutable, such as a `functools.partial`. The object may well be
   immutable, and no list of immutable classes would be complete.
+
+A list does not excuse the third case, though. Suppose that `self.waiting` holds the job "a", and a call then stores
+that job in the job "b". If that were accepted because of the list, the error would come later, in the innocent call
+that pops the item from the list.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
 anyway are examined, the *used* entries, and no table is scanned.
 
 `find_aliases` is the way in. `_AliasSearch.check_attributes` handles the first two cases, and `_SharingAmongEntries`
-the last two. `AliasCost` warns when aliases slow the actor down.
+the last two.
 """
 
 from __future__ import annotations
@@ -46,26 +42,21 @@ from typing import Any, Final
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TableEntries
+from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
 from raft_actors.kv.durable_actors.state.objects.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.objects.overlaps import (
     buffers_among,
     changing_together,
-    is_loose,
+    may_borrow_memory,
     overlapping_between,
     owner_of,
 )
 from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_among, saved_parts
-from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec, any_table_number
-from raft_actors.kv.durable_actors.state.objects.views import same_memory
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
+from raft_actors.kv.durable_actors.state.objects.reductions import Dump
+from raft_actors.kv.durable_actors.state.objects.views import with_whole_base
 from raft_actors.kv.errors import TypeMismatch
 
-ALIASES_WARNING: Final = 100
-"""The actor logs a warning when the tables and lists of one attribute have this many aliases."""
-ALIASES_SLOW_S: Final = 0.01
-ALIASES_SLOW_COUNT: Final = 3
-"""The actor also warns when all aliases have taken `ALIASES_SLOW_S` seconds of CPU time in this many dirty checks in a
-row. A single slow dirty check may be due to a garbage collection."""
 _SHARED_PART: Final = (
     "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
     "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
@@ -75,13 +66,21 @@ _SHARED_PART: Final = (
 
 @dataclass(slots=True)
 class UsedEntry:
-    """An entry that the present dirty check compares."""
+    """An entry that the present dirty check compares. Unless it raises, the search sets the flags like this:
 
-    entries: TableEntries
+    the entry shares                                   `is_forced_alias`  `is_tolerated`  pickled with the attributes
+    nothing, or only a part with other entries         False              False           no
+    its whole value with an attribute                  False              False           yes
+    a whole entry, only through a list                 True               False           yes
+    a part with an attribute                           True               True            yes
+    a table's whole entry with another table entry     True               True            yes
+    """
+
+    table: TrackedTable
     """The table or list that has the entry."""
     key: Any
     value: Any
-    acts_as_alias: bool = False
+    is_forced_alias: bool = False
     """Whether the entry is pickled with the attributes even if no attribute holds the whole entry."""
     is_tolerated: bool = False
     """Whether the entry shares what would normally be an error. The next dirty check then tolerates that too."""
@@ -89,56 +88,20 @@ class UsedEntry:
     @property
     def may_share(self) -> bool:
         """Whether sharing an object is no error: for a list's item, or if the last dirty check has tolerated it."""
-        return self.entries.is_list or self.entries.aliased.get(self.key, False)
+        return self.table.is_list or self.table.aliases.get(self.key, False)
 
     def __str__(self) -> str:
-        return self.entries.describe(self.key)
+        return self.table.describe(self.key)
 
 
-class AliasCost:
-    """Warns of aliases that slow every call down. An alias costs many times as much as an item of a plain list."""
-
-    def __init__(self) -> None:
-        self._slow_count = 0
-        """In how many dirty checks in a row the aliases were slow."""
-
-    def check(self, aliases: list[UsedEntry], comparing_s: float, total_s: float) -> None:
-        """Warns if the aliases are many or slow. `comparing_s`: the CPU time that this dirty check has spent on
-        comparing entries. `total_s`: that time plus the time for finding and pickling the aliases."""
-        if not aliases:
-            self._slow_count = 0
-            return
-        tables = {alias.entries for alias in aliases}
-        counts = Counter(alias.entries.attribute for alias in aliases)
-        # `total_s` includes entries that are no aliases. Only `comparing_s` was measured for the aliases separately, so
-        # assume that the aliases have the same share of `total_s`.
-        share = sum(table.aliases_s for table in tables) / comparing_s if comparing_s else 0
-        self._slow_count = self._slow_count + 1 if share * total_s >= ALIASES_SLOW_S else 0
-        slowest = None
-        if self._slow_count >= ALIASES_SLOW_COUNT:
-            slowest = max(tables, key=lambda table: table.aliases_s)
-        for entries in tables:
-            if entries is not slowest and counts[entries.attribute] < ALIASES_WARNING:
-                continue
-            what, plain = ("items", "list") if entries.is_list else ("entries", "dict")
-            warn_once(
-                "every call is slowed by the %s that share an object with an attribute, a table or a list (now %d): "
-                "store a key in place of the shared object, or use a plain %s. To convert a saved state, raise "
-                "version= and pass migrate=",
-                f"{what} of {entries.attribute}",
-                counts[entries.attribute],
-                plain,
-            )
-
-
-def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[int]:
+def repeated_parts(compared: Iterable[tuple[TrackedTable, Comparison]]) -> set[int]:
     """Returns the ids of the mutable objects that are in the pickles of several compared entries. If entries hold array
     views that overlap, the result also has the id of the object that owns the viewed memory."""
     parts = [part for _, comparison in compared for part in comparison.parts]
     if not parts:
         return set()
-    # A *loose* buffer, such as an array view, may show memory that it does not own. The buffers of a group overlap.
-    groups = changing_together(list(filter(is_loose, buffers_among(parts))), parts)
+    # The buffers of a group, such as array views, overlap.
+    groups = changing_together(list(filter(may_borrow_memory, buffers_among(parts))), parts)
     owners = {id(owner_of(buffer)) for group in groups for buffer in group}
     if len(set(map(id, parts))) == len(parts):
         return owners
@@ -148,9 +111,9 @@ def repeated_parts(compared: Iterable[tuple[TableEntries, Comparison]]) -> set[i
 
 def find_aliases(
     attributes: Mapping[str, Any],
-    pickled: Pickled,
-    tables: Mapping[int, TableEntries],
-    repeated: set[int],
+    dump: Dump,
+    tables: Mapping[int, TrackedTable],
+    repeated_ids: set[int],
     codec: StateCodec,
     *,
     is_restart: bool,
@@ -165,18 +128,18 @@ def find_aliases(
     3. Search the attributes again for the other mutable objects, here `job.tags`, without entering the aliases.
        Only an object that is still found, as after `self.tags = job.tags`, is a shared part.
 
-    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `repeated`: the result of
+    `dump`: the dump of the attributes. `tables`: the tables in the attributes, by id. `repeated_ids`: the result of
     `repeated_parts`. `is_restart`: whether the attributes have just been loaded from the store."""
     used = _used_entries(tables)
     if not used:
         return []
     search = _AliasSearch(used, tables, codec, is_restart=is_restart)
-    search.check_attributes(attributes, pickled)
-    if repeated and not all(map(search.is_alias, used)):
-        sharing = _SharingAmongEntries(search, repeated)
+    search.check_attributes(attributes, dump)
+    if repeated_ids and not all(map(search.is_in_attributes, used)):
+        sharing = _SharingAmongEntries(search, repeated_ids)
         sharing.check_whole_entries()
         sharing.warn_of_parts()
-    aliases = [entry for entry in used if entry.acts_as_alias or search.is_alias(entry)]
+    aliases = [entry for entry in used if entry.is_forced_alias or search.is_in_attributes(entry)]
     return _without_repeated_constants(aliases)
 
 
@@ -184,7 +147,7 @@ class _AliasSearch:
     """Finds what the used entries share with the attributes, in one dirty check."""
 
     def __init__(
-        self, used: list[UsedEntry], tables: Mapping[int, TableEntries], codec: StateCodec, *, is_restart: bool
+        self, used: list[UsedEntry], tables: Mapping[int, TrackedTable], codec: StateCodec, *, is_restart: bool
     ) -> None:
         self.used = used
         self.codec = codec
@@ -192,24 +155,24 @@ class _AliasSearch:
         self._tables = tables
         self._parts = self.parts_of([entry.value for entry in used])
         """The objects in all used entries, by id."""
-        self._aliases: dict[int, object] = {}
+        self._in_attributes: dict[int, object] = {}
         """The whole entries that the attributes hold, by id. `check_attributes` finds them."""
 
     def parts_of(self, values: list[object]) -> dict[int, object]:
         return saved_parts(values, skipped=[self.codec.actor], separate_tables=self._tables)
 
-    def is_alias(self, entry: UsedEntry) -> bool:
-        return id(entry.value) in self._aliases
+    def is_in_attributes(self, entry: UsedEntry) -> bool:
+        return id(entry.value) in self._in_attributes
 
-    def check_attributes(self, attributes: Mapping[str, object], pickled: Pickled) -> None:
-        """Takes the three steps that `find_aliases` lists. An entry with a shared part is then treated as an alias, or
+    def check_attributes(self, attributes: Mapping[str, object], dump: Dump) -> None:
+        """Takes the three steps that `find_aliases` lists. An entry with a shared part then becomes a forced alias, or
         causes `TypeMismatch`."""
-        common_ids = cpython.written_among(pickled.pickler, set(self._parts))
+        common_ids = cpython.written_among(dump.pickler, set(self._parts))
         self._note_aliases(common_ids)
         shared_ids = self._shared_parts(common_ids, attributes)
         # An attribute may also share memory with an entry without sharing an object, as a `memoryview` of the entry
-        # does. `views.loose` are the attributes' buffers that show memory which they do not own.
-        overlaps = partial(overlapping_between, pickled.pickler, pickled.views.loose)
+        # does. `views.borrowers` are the attributes' buffers that show memory which they do not own.
+        overlaps = partial(overlapping_between, dump.pickler, dump.views.borrowers)
         may_overlap = bool(overlaps(list(self._parts.values())))
         if not shared_ids and not may_overlap:
             return
@@ -217,7 +180,7 @@ class _AliasSearch:
         for entry in self.used:
             shared = [part for part_id, part in self.parts_of([entry.value]).items() if part_id in shared_ids]
             # `_parts` includes the bases of views, which are not saved. So check again with the entry's real pickle.
-            if may_overlap and not self.is_alias(entry):
+            if may_overlap and not self.is_in_attributes(entry):
                 shared += overlaps(cpython.written_by(self.codec.dump([entry.value]).pickler))
             if not shared:
                 continue
@@ -226,22 +189,25 @@ class _AliasSearch:
                 part = next((part for part in shared if type(part) is not dict), shared[0])
                 name = self._attribute_with(part, attributes)
                 raise _shared_part_error(f"{type(self.codec.actor).__name__}.{name}", part, entry)
-            entry.acts_as_alias = True
+            entry.is_forced_alias = True
             entry.is_tolerated = True
 
     def _note_aliases(self, common_ids: set[int]) -> None:
-        """Fills `_aliases`. `common_ids`: the objects that are both in a used entry and in the attributes' pickle.
+        """Fills `_in_attributes`. `common_ids`: the objects that are both in a used entry and in the attributes'
+        pickle.
 
         An entry such as `flat.reshape(2, 3)` shows all of its base. It is also an alias if that pickle has `flat`."""
         for entry in self.used:
-            value_and_base = same_memory(entry.value)
+            value_and_base = with_whole_base(entry.value)
             if common_ids.intersection(map(id, value_and_base)):
                 for obj in value_and_base:
-                    self._aliases[id(obj)] = obj
+                    self._in_attributes[id(obj)] = obj
 
     def _shared_parts(self, common_ids: set[int], attributes: Mapping[str, object]) -> set[int]:
         """Returns the ids of the entries' mutable parts that an attribute holds, other than through an alias."""
-        candidates = {part_id for part_id in common_ids.difference(self._aliases) if _can_change(self._parts[part_id])}
+        candidates = {
+            part_id for part_id in common_ids.difference(self._in_attributes) if _can_change(self._parts[part_id])
+        }
         if not candidates:
             return set()
         held = self._held_outside_aliases(candidates, list(attributes.values()))
@@ -249,7 +215,7 @@ class _AliasSearch:
         return {part_id for part_id in held if not self.codec.is_saved_by_name(self._parts[part_id])}
 
     def _held_outside_aliases(self, ids: set[int], values: list[object]) -> set[int]:
-        skipped = [self.codec.actor, *self._aliases.values()]
+        skipped = [self.codec.actor, *self._in_attributes.values()]
         return saved_among(ids, values, skipped=skipped, separate_tables=self._tables)
 
     def _attribute_with(self, part: object, attributes: Mapping[str, object]) -> str:
@@ -268,12 +234,12 @@ class _AliasSearch:
 class _SharingAmongEntries:
     """Finds what the used entries share with each other. Aliases are pickled together, so they may share anything."""
 
-    def __init__(self, search: _AliasSearch, repeated: set[int]) -> None:
-        """`repeated`: the result of `repeated_parts`."""
+    def __init__(self, search: _AliasSearch, repeated_ids: set[int]) -> None:
+        """`repeated_ids`: the result of `repeated_parts`."""
         self._search = search
-        self._repeated = repeated
-        lists_first = sorted(search.used, key=lambda entry: not entry.entries.is_list)
-        self._whole = {id(entry.value): entry for entry in lists_first}
+        self._repeated_ids = repeated_ids
+        lists_first = sorted(search.used, key=lambda entry: not entry.table.is_list)
+        self._entry_by_value_id = {id(entry.value): entry for entry in lists_first}
         """The entries by the id of their value. If a list and a table have the same value, the table's entry wins."""
         self._parts: dict[int, object] = {}
         """The objects in the entries, and the owners of the memory that entries share, by id."""
@@ -281,26 +247,28 @@ class _SharingAmongEntries:
         for entry in search.used:
             parts = search.parts_of([entry.value])
             owners = map(owner_of, buffers_among(parts.values()))
-            parts |= {id(owner): owner for owner in owners if id(owner) in repeated}
+            parts |= {id(owner): owner for owner in owners if id(owner) in repeated_ids}
             self._parts |= parts
             for part_id in parts:
-                if part_id in self._whole or part_id in repeated:
+                if part_id in self._entry_by_value_id or part_id in repeated_ids:
                     holders[part_id].append(entry)
         self._holders = {part_id: entries for part_id, entries in holders.items() if len(entries) > 1}
         """By the id of each shared object, the entries that hold the object or are the object."""
 
     def check_whole_entries(self) -> None:
-        """Treats the entries that share a whole entry as aliases. Raises `TypeMismatch` if entries of tables have begun
-        to share a whole entry that is evidently mutable."""
+        """Makes forced aliases of the entries that share a whole entry. Raises `TypeMismatch` if entries of tables have
+        begun to share a whole entry that is evidently mutable."""
         for shared_id, holders in self._holders.items():
-            whole = self._whole.get(shared_id)
+            whole = self._entry_by_value_id.get(shared_id)
             if whole is None:
                 continue
-            pickled_alone = [entry for entry in holders if not (entry.is_tolerated or self._search.is_alias(entry))]
+            pickled_alone = [
+                entry for entry in holders if not (entry.is_tolerated or self._search.is_in_attributes(entry))
+            ]
             if not pickled_alone or not self._can_diverge(shared_id):
                 continue
-            in_tables = [entry for entry in holders if not entry.entries.is_list]
-            is_among_tables = len(in_tables) > 1 and not whole.entries.is_list
+            in_tables = [entry for entry in holders if not entry.table.is_list]
+            is_among_tables = len(in_tables) > 1 and not whole.table.is_list
             is_permitted = self._search.is_restart or all(entry.may_share for entry in pickled_alone)
             if is_among_tables and not is_permitted and _is_evidently_mutable(self._parts[shared_id]):
                 other = next(entry for entry in in_tables if entry is not whole)
@@ -309,20 +277,20 @@ class _SharingAmongEntries:
                     "restart would make two objects of it: store that entry's key instead, or a copy.deepcopy"
                 )
             for entry in pickled_alone:
-                entry.acts_as_alias = True
+                entry.is_forced_alias = True
                 entry.is_tolerated = is_among_tables
 
     def warn_of_parts(self) -> None:
         """Warns, once for each attribute, of entries that share only a part."""
         warned = set[str]()  # saves the slow `_can_diverge` after an attribute's warning
         for shared_id, holders in self._holders.items():
-            if shared_id in self._whole:
+            if shared_id in self._entry_by_value_id:
                 continue
             unwarned: dict[str, UsedEntry] = {}
             for entry in holders:
-                is_pickled_alone = not (entry.acts_as_alias or self._search.is_alias(entry))
-                if is_pickled_alone and entry.entries.attribute not in warned:
-                    unwarned[entry.entries.attribute] = entry
+                is_pickled_alone = not (entry.is_forced_alias or self._search.is_in_attributes(entry))
+                if is_pickled_alone and entry.table.attribute not in warned:
+                    unwarned[entry.table.attribute] = entry
             if not unwarned or not self._can_diverge(shared_id):
                 continue
             for attribute, entry in unwarned.items():
@@ -334,22 +302,22 @@ class _SharingAmongEntries:
         """Whether the shared object with this id has a mutable part, so that two loaded copies could come to differ.
         That is not so for a tuple of constants, or for one that holds the actor itself."""
         for part_id, part in self._search.parts_of([self._parts[shared_id]]).items():
-            if part_id in self._repeated and not self._search.codec.is_saved_by_name(part):
+            if part_id in self._repeated_ids and not self._search.codec.is_saved_by_name(part):
                 return True
         return False
 
 
-def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
+def _used_entries(tables: Mapping[int, TrackedTable]) -> list[UsedEntry]:
     """Returns the compared entries whose identity a load must keep: mutable values, frozen dataclasses and named
     tuples. Any other constant, such as a date, may come back as an equal copy."""
     used = []
-    for entries in tables.values():
-        for key, value in entries.compared_values():
+    for table in tables.values():
+        for key, value in table.compared_values():
             kind = kind_of(value)
             if kind in NO_STATE:
                 continue
-            if kind is TypeKind.RECORD or not is_constant(value):
-                used.append(UsedEntry(entries, key, value))
+            if kind is TypeKind.FROZEN_STRUCT or not is_constant(value):
+                used.append(UsedEntry(table, key, value))
     return used
 
 

@@ -1,4 +1,4 @@
-"""Stores a durable actor's pickles of any size in keys of a limited size, and rewrites only the parts that changed.
+"""Stores a durable actor's pickles of any size in keys of a limited size, and rewrites only the keys that changed.
 
 For example, one cell of a 100 MB array changes. The array's pickle is stored in *chunks* of at most 64 KiB, each in a
 key that is named by the chunk's hash. So the commit writes one chunk and the list of the chunks' names, and removes the
@@ -7,8 +7,8 @@ and is stored at its path as bytes.
 
 The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A piece holds either a frame of the pickle
 protocol, or the raw bytes of a large buffer. packing.py first divides a large pickle with many small buffers into three
-parts: the buffers, the opcodes around them (the *outline*), and the lengths that join both again. So a path has one of
-three values (docs/internals/formats.md#durable-actors):
+sections: the buffers, the opcodes around them (the *outline*), and the lengths that join both again. So a path has one
+of three values (docs/internals/formats.md#durable-actors):
 
     b"..."                                                    a small pickle
     ["9f2c...", "07ab..."]                                    the names of a large pickle's chunks
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 COMPRESSED: Final = "z"
 """Begins the name of a chunk that is stored compressed."""
-PARTS: Final = ("outline", "lengths", "buffers")
+SECTIONS: Final = ("outline", "lengths", "buffers")
 """The keys of the dict that is stored for a divided pickle."""
 DIVIDED_BYTES_MIN: Final = 1024
 """A divided pickle that shrinks stays divided down to this size. A divided pickle is partly compressed, and a small
@@ -56,23 +56,23 @@ def split(data: bytes) -> list[bytes]:
 def chunk_names(value: Any) -> list[str]:
     """Returns the chunks that the value of a path lists."""
     if type(value) is dict:
-        return [name for part in PARTS for name in value[part]]
+        return [name for section in SECTIONS for name in value[section]]
     return value if type(value) is list else []
 
 
 def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
     """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a dirty check's changes."""
-    sizes = {}
+    stored_sizes = {}
     for path, value in stored.items():
         if value is MISSING or path.startswith(CHUNKS):
             continue
         names = chunk_names(value)
         if names:
             chunk_bytes = sum(len(stored.get(CHUNKS + name, b"")) for name in set(names))
-            sizes[path] = sum(map(len, names)) + chunk_bytes
+            stored_sizes[path] = sum(map(len, names)) + chunk_bytes
         else:
-            sizes[path] = len(value)
-    return sizes
+            stored_sizes[path] = len(value)
+    return stored_sizes
 
 
 class ChunkedValues:
@@ -106,7 +106,7 @@ class ChunkedValues:
         changes[path] = MISSING
         large = self._large.pop(path, None)
         if large is not None:
-            changes.update({CHUNKS + name: MISSING for name in large.sizes})
+            changes.update({CHUNKS + name: MISSING for name in large.stored_sizes})
 
 
 class _StoredChunk(NamedTuple):
@@ -123,7 +123,7 @@ class _LargeValue:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.sizes: dict[str, int] = {}
+        self.stored_sizes: dict[str, int] = {}
         """The stored bytes of each chunk, by name."""
         self._by_piece: dict[int, list[_StoredChunk]] = {}
         """All chunks, by the id of the piece that they make up."""
@@ -131,7 +131,7 @@ class _LargeValue:
         """The chunks that hold the buffers of a divided pickle."""
         self.is_divided = False
         """Whether the stored pickle is divided."""
-        self._divided: DividedPickle | None = None
+        self._last_division: DividedPickle | None = None
         """The division of the last write, which speeds up the next division. None after a read."""
         self._size_bytes = 0
         """The size of the stored pickle when it is joined."""
@@ -142,20 +142,20 @@ class _LargeValue:
     def read(self, stored: Mapping[str, Any]) -> Pieces:
         """Returns the stored pickle, and notes its chunks so that the next `put` can keep them."""
         value = stored[self._path]
-        self.sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
-        data = {name: _decompressed(name, stored[CHUNKS + name]) for name in self.sizes}
+        self.stored_sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
+        data = {name: _decompressed(name, stored[CHUNKS + name]) for name in self.stored_sizes}
         chunks = {name: _StoredChunk(name, memoryview(piece), xxh3_64_intdigest(piece)) for name, piece in data.items()}
         self._by_piece = {id(data[name]): [chunk] for name, chunk in chunks.items()}  # each chunk is one piece
         if value and type(value) is list:
             self._size_bytes = sum(len(data[name]) for name in value)
             return [data[name] for name in value]
-        from raft_actors.kv.durable_actors.state.changes.packing import join_parts  # noqa: PLC0415 - few actors need it
+        from raft_actors.kv.durable_actors.state.changes.packing import join_sections  # noqa: PLC0415 - few actors need it
 
-        def read_part(part: str) -> bytes:
-            return b"".join([data[name] for name in value[part]])
+        def read_section(section: str) -> bytes:
+            return b"".join([data[name] for name in value[section]])
 
         self._packs = [chunks[name] for name in value["buffers"]]
-        joined = join_parts(read_part("outline"), read_part("lengths"), read_part("buffers"))
+        joined = join_sections(read_section("outline"), read_section("lengths"), read_section("buffers"))
         self._size_bytes = len(joined)
         self.is_divided = True
         return [joined]
@@ -165,23 +165,23 @@ class _LargeValue:
         writer = _ChunkWriter(self._path, self._by_piece, changes)
         old_bytes = self._size_bytes
         self._size_bytes = size_of(pieces)
-        self._divided = self._divide(pieces, self._size_bytes - old_bytes)
-        self.is_divided = self._divided is not None
+        self._last_division = self._divide(pieces, self._size_bytes - old_bytes)
+        self.is_divided = self._last_division is not None
         value: list[str] | dict[str, list[str]]
-        if self._divided is None:
+        if self._last_division is None:
             value = [chunk.name for piece in pieces for chunk in writer.add(piece)]
             self._packs = []
         else:
-            value = self._write_parts(self._divided, writer)
+            value = self._write_sections(self._last_division, writer)
         changes[self._path] = value
         self._by_piece = writer.by_piece
 
-        old_sizes = self.sizes
-        self.sizes = {name: old_sizes.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
-        changes.update({CHUNKS + name: MISSING for name in old_sizes if name not in self.sizes})
+        old_sizes = self.stored_sizes
+        self.stored_sizes = {name: old_sizes.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
+        changes.update({CHUNKS + name: MISSING for name in old_sizes if name not in self.stored_sizes})
 
-    def _write_parts(self, divided: DividedPickle, writer: _ChunkWriter) -> dict[str, list[str]]:
-        """Writes the chunks of a divided pickle, and returns their names for each of the `PARTS`."""
+    def _write_sections(self, divided: DividedPickle, writer: _ChunkWriter) -> dict[str, list[str]]:
+        """Writes the chunks of a divided pickle, and returns their names for each of the `SECTIONS`."""
         outline = []
         for piece, is_opcodes in divided.outline():
             outline += writer.add(piece, compress=is_opcodes)
@@ -198,14 +198,15 @@ class _LargeValue:
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
         """Returns the divided pickle, or None if the value is better stored as it is.
 
-        A divided value stays divided, and an undivided value undivided, unless a new decision is due. That needs both
-        of these:
+        A value keeps its form unless a new decision is due. That takes frames that have doubled since the last
+        decision, or `WRITES_BETWEEN_DECISIONS` writes, and a write that may switch the form:
 
-        - The frames have doubled since the last decision, or `WRITES_BETWEEN_DECISIONS` writes have passed.
-        - This write may switch between the two. A divided value must have grown. An undivided value must not have
-          shrunk, and must have more than a chunk of frames. The reason: a switch can need more space, and a full store
-          must still accept a write that shrinks the value."""
-        # A piece of exactly `CHUNK_BYTES` is taken for a part of a large buffer, even if it begins like a frame.
+            stored form    may switch if this write
+            divided        makes the value larger
+            undivided      does not make the value smaller, and has more than a chunk of frames
+
+        The reason: a switch can need more space, and a full store must still accept a write that shrinks the value."""
+        # A piece of exactly `CHUNK_BYTES` is taken for bytes of a large buffer, even if it begins like a frame.
         frame_bytes = sum(
             len(piece) for piece in pieces if len(piece) != CHUNK_BYTES and frame_start(piece) is not None
         )
@@ -219,7 +220,7 @@ class _LargeValue:
             return None
         from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
 
-        divided = DividedPickle(pieces, self._divided)
+        divided = DividedPickle(pieces, self._last_division)
         if not is_due:
             return divided
         self._frame_bytes_at_decision = frame_bytes

@@ -9,21 +9,25 @@ Code can also change an entry that it has taken earlier. So a dirty check compar
     `_uses.touched`   Code has taken the entry from the table, or assigned it, since the last dirty check.
     `_takers`         A call has taken the entry, and is still open: it may change the entry after an `await`.
     `_in_background`  *Background work*, a task or thread of no open call, has recently taken the entry.
-    `_shared`         Something outside the table refers to the entry, such as a variable of a thread.
+    `_held`           Something outside the table, such as a variable, refers to the entry (outside_holders.py).
                       For a `kv.List`, whose items are the entries of a table, a reference to a part counts (items.py).
-    `aliased`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
+    `aliases`         An attribute or a list holds the entry, as after `self.current = self.jobs["a"]` (aliases.py).
 
-A *holder* of an entry is anything that refers to the entry's value. The value's reference count shows whether there is
-a holder outside the table (`_is_shared`). A variable of this file would count as a holder too.
+For example, an async method runs these steps, and a dirty check follows each:
 
-A dirty check calls four methods of `TableEntries`, in this order:
+    step                                     "a" is compared because it is in
+    job = self.jobs["a"]; await ...          `_uses.touched`
+    tags = job.tags; del job; await ...      `_takers` and `_held`
+    tags.append("late")                      `_takers`
+
+A dirty check calls four methods of `TrackedTable`, in this order:
 
 1. `collect_uses` fetches from the table the keys that code has assigned, taken and removed (`TableUses`).
 2. `compare` pickles the entries in the list above. It may raise, so it changes no saved entry.
 3. `apply` makes the new pickles the saved ones, and adds the writes.
 4. `watch` decides which entries the next dirty check compares, even if no code takes them again.
 
-`TableEntries` also fills a table from its stored keys (`load`), and unpickles each entry at its first use (`_read`).
+`TrackedTable` also fills a table from its stored keys (`load`), and unpickles each entry at its first use (`_read`).
 
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
 may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
@@ -38,29 +42,27 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import filterfalse, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
-from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.items import Counts, ListItems
+from raft_actors.kv.durable_actors.state.changes.items import ListItems, ReferenceCounts
+from raft_actors.kv.durable_actors.state.changes.outside_holders import has_outside_holder
 from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
-from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import Author
 from raft_actors.kv.durable_actors.state.objects.references import SavedReference
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
-from raft_actors.kv.durable_actors.state.objects.views import same_memory
 from raft_actors.kv.durable_actors.state.warnings.losses import ENTRIES_MAX, LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
-SHARED_ENTRIES_WARNING: Final = 1000
+HELD_ENTRIES_WARNING: Final = 1000
 """The actor logs a warning when something that is not saved, such as a thread or a transient attribute, refers to this
 many entries of one table in two dirty checks in a row. The limit is high, because a call's result or local variable may
 briefly hold a whole chat history."""
@@ -69,6 +71,8 @@ BACKGROUND_ENTRIES_MAX: Final = 100
 the entries that background work has taken last, up to this many. A call's entries are compared until the call ends, but
 background work may never end, hence this limit."""
 _ABSENT: Final = object()
+_IsTolerated: TypeAlias = bool
+"""An alias's `UsedEntry.is_tolerated` (aliases.py)."""
 
 
 @dataclass(slots=True)
@@ -90,18 +94,18 @@ class Comparison:
 
     changed: dict[Any, Pieces]
     """The encoded values that are new or have changed, by key."""
-    shared: set[Any]
+    held: set[Any]
     """The keys of the mutable entries to which something outside the table refers."""
     references: dict[Any, list[SavedReference]] = field(default_factory=dict)
     """The `ObjectRef`s in each compared entry that has any, or had any."""
     parts: list[Any] = field(default_factory=list)
     """The objects in the pickles of the compared entries, once for each entry. Scalars are left out."""
-    held_parts: dict[Any, Counts] = field(default_factory=dict)
+    held_parts: dict[Any, ReferenceCounts] = field(default_factory=dict)
     """For each compared item of a list: the item's mutable parts to which something outside the item refers, with their
-    reference counts (`ListItems.count`)."""
+    reference counts (`ListItems.count_references`)."""
 
 
-class TableEntries:
+class TrackedTable:
     """One table, and its entries as of the last dirty check."""
 
     def __init__(self, table: Table[Any, Any], number: int, codec: StateCodec, chunks: ChunkedValues) -> None:
@@ -112,40 +116,49 @@ class TableEntries:
         self.attribute = ""
         """The attribute that holds the table, such as "Shop.jobs", for messages and reports. tracker.py sets it."""
         self._codec = codec
-        self._stored = EntryKeys(number, chunks)
+
+        # What is saved.
+        self._store_keys = EntryKeys(number, chunks)
         self._saved: dict[Any, _SavedEntry] = {}
         """The entries as of the last dirty check, by their keys in the table."""
         self._next_number = 0
         """The number for the next new entry."""
+
+        # Which entries the next dirty check compares.
         self._uses = TableUses(dict.fromkeys(table))
         """The keys that code has assigned, taken and removed, for the next dirty check to save."""
         self._new_uses = TableUses()
         """Where the table notes such keys right now. `collect_uses` moves them into `_uses`."""
         self._takers: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
-        self._shared: set[Any] = set()
+        self._held: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
-        self.aliased: dict[Any, bool] = {}
-        """The keys of the entries that the last dirty check has pickled with the attributes, the aliases (aliases.py).
-        tracker.py fills this dict. The value is True if the entry shares an object in a way that is normally an error,
-        and that dirty check has tolerated it."""
+        self.aliases: dict[Any, _IsTolerated] = {}
+        """The entries that the last dirty check has pickled with the attributes. tracker.py fills this dict."""
+        self._in_background: dict[Any, None] = {}
+        """The last entries that background work has taken, oldest first."""
+
+        # Only for a `kv.List`.
+        self._items = ListItems(codec)
+        self._items_to_compare: dict[Any, None] | None = None
+        """For a list, from `compare` to `watch`: the keys of the items that `_compare_items` compares one by one. None
+        at any other time, and for a `kv.Table`."""
+
+        # The `ObjectRef`s in the entries.
+        self._references: dict[Any, list[SavedReference]] = {}
+        """The `ObjectRef`s in each entry that has any. This keeps alive the value or error that has been fetched for
+        each reference (state/objects/references.py)."""
+        self._pending_references: dict[Any, list[SavedReference]] = {}
+        """For each entry, the references that were not ready when the entry was last pickled."""
+
+        # Only for warnings.
+        self._loss_check = LossCheck()
         self.aliases_s = 0.0
         """The CPU time that the last `compare` has spent on the aliases, for the warning of `AliasCost`."""
         self.taken_s = 0.0
         """The CPU time that the last `compare` has spent on the other entries, if an open call had taken any before
         (entry_cost.py). Otherwise 0."""
-        self._in_background: dict[Any, None] = {}
-        """The last entries that background work has taken, oldest first."""
-        self._items = ListItems(codec)
-        self._examined: dict[Any, None] | None = None
-        """For a list, from `compare` to `watch`: the keys of the items that `_compare_items` compares one by one. None
-        at any other time, and for a `kv.Table`."""
-        self._loss_check = LossCheck()
-        self._references: dict[Any, list[SavedReference]] = {}
-        """The `ObjectRef`s in each entry that has any. This keeps alive the value or error that has been fetched for
-        each reference (state/objects/references.py)."""
-        self._pending: dict[Any, list[SavedReference]] = {}
-        """For each entry, the references that were not ready when the entry was last pickled."""
+
         table._uses = self._new_uses
 
     @property
@@ -153,8 +166,8 @@ class TableEntries:
         return self.table._order is not None
 
     def load(self, values: Mapping[str, Pieces]) -> None:
-        """Fills the empty table from its stored values, by the last part of their paths."""
-        stored = self._stored.read(values)
+        """Fills the empty table from its stored values, by the last component of their paths."""
+        stored = self._store_keys.read(values)
         unread = UnreadEntry(partial(_read, self._saved, self._codec, weakref.ref(self)))
         for number in sorted(stored):
             key_text, pieces = _split_off_key(stored[number])
@@ -173,7 +186,7 @@ class TableEntries:
                 self.attribute,
             )
         self.table._entries[key] = value
-        self.aliased[key] = False
+        self.aliases[key] = False
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
@@ -210,13 +223,13 @@ class TableEntries:
                 new = self._take_new_uses()
         else:
             new = self._take_new_uses()
-        self._examined = None
+        self._items_to_compare = None
         if new is not None:
             for key in new.removed:
                 self._uses.touched.pop(key, None)
             self._uses.removed |= new.removed
             self._uses.touched |= new.touched
-        is_watching = self._takers or self._shared or self.aliased or self._in_background
+        is_watching = self._takers or self._held or self.aliases or self._in_background
         return bool(self._uses.touched or self._uses.removed or is_watching)
 
     def _take_new_uses(self) -> TableUses | None:
@@ -230,10 +243,10 @@ class TableEntries:
     def _compared_keys(self) -> dict[Any, None]:
         """Returns the keys whose entries may have changed, as an ordered set. New keys are in the order of the table.
         Aliases keep their order, so that their pickle stays the same."""
-        if self._examined is not None:
-            return self._examined
-        aliased = {key: None for key in self.aliased if key not in self._uses.removed}
-        return aliased | self._uses.touched | dict.fromkeys([*self._takers, *self._shared, *self._in_background])
+        if self._items_to_compare is not None:
+            return self._items_to_compare
+        aliases = {key: None for key in self.aliases if key not in self._uses.removed}
+        return aliases | self._uses.touched | dict.fromkeys([*self._takers, *self._held, *self._in_background])
 
     def compared_values(self) -> Iterator[tuple[Any, Any]]:
         """Yields the key and the value of each entry that may have changed."""
@@ -280,26 +293,26 @@ class TableEntries:
             eligible = filterfalse(self._references.__contains__, eligible)
         unchanged = self._items.unchanged(self.table._entries, eligible, self._saved)
 
-        self._examined = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
+        self._items_to_compare = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
         comparison = self._compare_each()
 
-        changed = self._items.with_other_parts(comparison.held_parts).union(comparison.changed)
-        sharers = self._items.sharers(changed).difference(self._examined, self._uses.removed)
+        changed = self._items.with_changed_sharing(comparison.held_parts).union(comparison.changed)
+        sharers = self._items.sharers(changed).difference(self._items_to_compare, self._uses.removed)
         if not sharers:
             return comparison
-        self._examined |= dict.fromkeys(sharers)
+        self._items_to_compare |= dict.fromkeys(sharers)
         del comparison  # it refers to the items, and the next comparison would take that for an outside holder
         return self._compare_each()
 
     def _compare_each(self) -> Comparison:
         """Pickles each entry that may have changed, and compares with the entry's saved bytes."""
-        # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
+        # Find the held entries first. Otherwise a thread could change an entry that is already pickled, and then drop
         # its reference, so that no later dirty check would compare the entry.
-        shared = {key for key in self._compared_keys() if self._is_shared(key)}
-        comparison = Comparison(changed={}, shared=shared)
+        held = {key for key in self._compared_keys() if has_outside_holder(self.table, key, self.aliases, self._codec)}
+        comparison = Comparison(changed={}, held=held)
         if self.is_list:
             for key, value in self._timed_values():
-                comparison.held_parts[key] = self._items.count(value, self._has_weak_holder)
+                comparison.held_parts[key] = self._items.count_references(value)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self._timed_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
@@ -318,7 +331,7 @@ class TableEntries:
     def _timed_values(self) -> Iterator[tuple[Any, Any]]:
         """Like `compared_values`, and adds the time that the caller spends on each alias to `aliases_s`."""
         for key, value in self.compared_values():
-            began_s = time.thread_time() if key in self.aliased else None
+            began_s = time.thread_time() if key in self.aliases else None
             yield key, value
             if began_s is not None:
                 self.aliases_s += time.thread_time() - began_s
@@ -329,11 +342,11 @@ class TableEntries:
         growth_bytes = self._apply_removals(changes)
         for key, counts in comparison.held_parts.items():
             self._items.update(key, counts)
-        comparison.shared.update(filter(self._items.is_held, comparison.held_parts))
+        comparison.held.update(filter(self._items.is_held, comparison.held_parts))
         for key, references in comparison.references.items():
             self._keep_references(key, references)
         growth_bytes += self._apply_writes(comparison.changed, changes)
-        self._stored.flush(changes)
+        self._store_keys.flush(changes)
         return growth_bytes
 
     def _apply_removals(self, changes: Changes) -> int:
@@ -342,7 +355,7 @@ class TableEntries:
         for key in self._uses.removed:
             saved = self._saved.pop(key, None)
             if saved is not None:
-                self._stored.remove(saved.number, changes)
+                self._store_keys.remove(saved.number, changes)
                 growth_bytes -= saved.size_bytes
             self._keep_references(key, [])
             self._items.update(key, {})
@@ -366,32 +379,32 @@ class TableEntries:
                 growth_bytes += size_of(pieces) - size_of(saved.pieces)
             saved.pieces = pieces
             stored = [saved.key_text + b"\n", *pieces]
-            self._stored.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
+            self._store_keys.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
         return growth_bytes
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
         self._references.pop(key, None)
-        self._pending.pop(key, None)
+        self._pending_references.pop(key, None)
         if references:
             self._references[key] = references
         pending = [reference for reference in references if reference.outcome is None]
         if pending:
-            self._pending[key] = pending
+            self._pending_references[key] = pending
 
     def note_ready_references(self) -> None:
         """Makes the next dirty check compare the entries in which an `ObjectRef` is no longer pending, and so save its
         value or error. commit/live.py calls this after it has polled the references."""
-        for key, pending in self._pending.items():
+        for key, pending in self._pending_references.items():
             if any(reference.outcome for reference in pending):
                 self._uses.touched[key] = None
 
-    def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
-        """Decides which entries the next dirty check compares. `shared`: the keys in `Comparison.shared`. `authors`:
+    def watch(self, held: set[Any], authors: Collection[Author]) -> None:
+        """Decides which entries the next dirty check compares. `held`: the keys in `Comparison.held`. `authors`:
         the calls and the background work that have run since the last dirty check.
 
         The table does not note who has taken an entry, so each of the authors counts as having taken it. A call stays
         in the entry's `_takers` until a dirty check finds that the call has ended."""
-        self._examined = None
+        self._items_to_compare = None
         calls = {call for call in authors if not call.is_background}
         open_calls = {call for call in calls if call.is_open}
         has_background = len(calls) < len(authors)
@@ -401,19 +414,19 @@ class TableEntries:
         self._uses.touched.clear()
         if open_calls:
             # A call may have reached these entries without the table, as through `self.current`.
-            for key in (*self._shared, *self.aliased):
+            for key in (*self._held, *self.aliases):
                 self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
-        shared_twice = shared & self._shared  # in this dirty check and in the last one
-        if len(shared_twice.difference(self.aliased)) >= SHARED_ENTRIES_WARNING:
+        held_twice = held & self._held  # in this dirty check and in the last one
+        if len(held_twice.difference(self.aliases)) >= HELD_ENTRIES_WARNING:
             warn_once(
                 "every call compares many entries of the container in %s (%d), because something outside it refers to "
                 "them: keep their keys there instead, or a copy.deepcopy",
                 self.attribute,
-                len(shared),
+                len(held),
             )
-        self._shared = shared
+        self._held = held
         self._forget_ended_takers()
 
     def _note_takers(self, calls: set[Author], *, has_background: bool) -> None:
@@ -434,69 +447,21 @@ class TableEntries:
                 remaining[key] = open_takers
         self._takers = remaining
 
-    def _is_shared(self, key: Any) -> bool:
-        """Whether something other than the table and the entry's own parts refers to a value that can change."""
-        entries = self.table._entries
-        cls = type(entries.get(key))  # a variable with the value itself would count as a holder
-        if cls in SCALARS or cls is UnreadEntry or is_constant(entries.get(key)):
-            return False
-        try:
-            return key in self.aliased or self._has_weak_holder(entries[key]) or self._has_strong_holder(key)
-        except Exception:  # the value's own methods may raise anything, and a thread may have removed the entry
-            return True
-
-    def _has_strong_holder(self, key: Any) -> bool:
-        """Whether the entry's reference count shows a holder other than the table and the entry's own parts.
-
-        For example, the entry is a job, whose step refers back to the job. Beside the table's reference, the job then
-        has three that are no outside holder's: the step's, and those of the variables `parts` and `objects` below. A
-        fourth reference would show an outside holder.
-
-        The argument is the key, because a variable with the value would count as a holder."""
-        entries = self.table._entries
-        # A slice of a reshaped array refers to the array's base, and not to the array. So count the base's references
-        # too. `bases` is {0: the base} or empty: `outside_references` takes a mapping and a key.
-        bases = dict(enumerate(same_memory(entries[key])[1:]))
-        if bases and cpython.outside_references(bases, 0) > 1:  # one is the entry's, and any other is a slice's
-            return True
-        if not cpython.outside_references(entries, key):
-            return False
-        # A part may refer back to its entry. An object that is not saved, such as the entry's task, is no part.
-        parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
-        objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
-        # An object refers to its attributes through its `__dict__`, if it has one.
-        parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
-        explained = sum(referent is entries[key] for referent in cpython.referents(parts, objects, *parts.values()))
-        return cpython.outside_references(entries, key) != explained
-
-    def _has_weak_holder(self, value: Any) -> bool:
-        """Whether other code has a weak reference to the value, through which it could change the value."""
-        references = dict(enumerate(weakref.getweakrefs(value)))  # `outside_references` takes a mapping and a key
-        if not references:
-            return False
-        # Count who holds these weak references. One holder is harmless for a pandas frame, which refers to itself, and
-        # for a lock or semaphore to which state/objects/primitives.py keeps a weak reference. Any other holder counts.
-        kind = kind_of(value)
-        has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
-        harmless_count = 1 if has_own else 0
-        holder_count = sum(cpython.outside_references(references, key) for key in references)
-        return holder_count != harmless_count
-
     def remove(self, changes: Changes) -> int:
         """Adds the changes that remove all entries, and returns the growth, which is negative. The table is no longer
         part of the state, but stays usable."""
         for saved in self._saved.values():
-            self._stored.remove(saved.number, changes)
-        self._stored.flush(changes)
+            self._store_keys.remove(saved.number, changes)
+        self._store_keys.flush(changes)
         if self.table._uses is self._new_uses:
             self.table._uses = None
         return -sum(saved.size_bytes for saved in self._saved.values())
 
 
-def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref[TableEntries], key: Any) -> Any:
+def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref[TrackedTable], key: Any) -> Any:
     """Decodes a loaded entry at its first use. Raises `ValueUnreadable`.
 
-    The table holds this function. A method of `TableEntries`, which holds the table, would make a reference cycle."""
+    The table holds this function. A method of `TrackedTable`, which holds the table, would make a reference cycle."""
     saved = entries[key]
     try:
         value, is_outdated = codec.decode_entry(b"".join(saved.pieces))

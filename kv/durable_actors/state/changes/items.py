@@ -4,7 +4,7 @@ A *dirty check* (tracker.py) pickles the items that may have changed, and compar
 adds two cases:
 
 - A task may keep only a part of an item, as after `self.history.append({"chunks": chunks})`. The item is compared for
-  as long as the part's reference count shows such a holder (`count`, `is_held`).
+  as long as the part's reference count shows such a holder (`count_references`, `is_held`).
 - A chat reads its whole history for each prompt. `unchanged` checks many items at once, many times as fast as the
   comparison of entries.py, which then sees only the other items.
 
@@ -19,13 +19,14 @@ import contextlib
 import pickle
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import reduce
 from itertools import compress, filterfalse, repeat
 from types import FunctionType
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors.state.changes.outside_holders import has_weak_holder
 from raft_actors.kv.durable_actors.state.changes.pieces import same_bytes
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_parts
@@ -34,11 +35,17 @@ from raft_actors.kv.durable_actors.state.objects.pickling import OPAQUE, StateCo
 SHARERS_MAX: Final = 16
 """If more items than this share one part, such as a dict of common options, outside references to that part are
 ignored. Otherwise every call would compare all those items."""
-_DATA: Final = SCALARS | {dict, list, tuple}
+_BUILT_IN_DATA: Final = SCALARS | {dict, list, tuple}
 """These classes need none of the codec's rules, so `pickle.dumps` gives the same bytes in a fraction of the time."""
-_TRANSPARENT: Final = (TypeKind.CONTAINER, TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD)
+_COUNTABLE_KINDS: Final = (
+    TypeKind.CONTAINER,
+    TypeKind.SCALAR,
+    TypeKind.CONSTANT,
+    TypeKind.TUPLE,
+    TypeKind.FROZEN_STRUCT,
+)
 """The kinds whose objects can be shared only through references that Python counts."""
-Counts: TypeAlias = dict[int, tuple[int, Counter[int]]]
+ReferenceCounts: TypeAlias = dict[int, tuple[int, Counter[int]]]
 """Maps the id of a part to a pair: the count of all references to the part, and the counts of the references from
 inside the item, by the id of the referring object.
 
@@ -55,41 +62,42 @@ class ListItems:
 
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
-        self._counts: dict[Any, Counts] = {}
-        """The last result of `count` for each item, unless it was empty. The ids stay valid because the item keeps its
-        parts alive."""
+        self._counts: dict[Any, ReferenceCounts] = {}
+        """The last result of `count_references` for each item, unless it was empty. The ids stay valid because the item
+        keeps its parts alive."""
         self._sharers: dict[int, dict[Any, Counter[int]]] = {}
         """The reverse: for each of those parts, the keys of its items, with the references from inside each item."""
 
-    def count(self, item: Any, has_weak_holder: Callable[[Any], bool]) -> Counts:
+    def count_references(self, item: Any) -> ReferenceCounts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""
         try:
             if _classes_if_unshared([item]):
                 return {}
-            parts, inside = _visible_parts(item, self._codec.actor)
+            parts, from_inside = _visible_parts(item, self._codec.actor)
             # No variable may hold a part here, or it would be counted. Weak holders count as one reference.
             totals = {
-                part_id: cpython.outside_references(parts, part_id) + int(has_weak_holder(parts[part_id]))
+                part_id: cpython.outside_references(parts, part_id) + int(has_weak_holder(parts[part_id], self._codec))
                 for part_id in parts
             }
             return {
-                part_id: (total, inside[part_id])
+                part_id: (total, from_inside[part_id])
                 for part_id, total in totals.items()
-                if total > inside[part_id].total() and not is_constant(parts[part_id])
+                if total > from_inside[part_id].total() and not is_constant(parts[part_id])
             }
         except Exception:  # a thread may have changed a dict during the search, so the item counts as held
             return {id(item): (1, Counter())}
 
-    def update(self, key: Any, counts: Counts) -> None:
-        """Notes the result of `count` for an item that was compared in full. For a removed item, pass an empty dict."""
+    def update(self, key: Any, counts: ReferenceCounts) -> None:
+        """Notes the result of `count_references` for an item that was compared in full. For a removed item, pass an
+        empty dict."""
         for part_id in self._counts.pop(key, ()):
             del self._sharers[part_id][key]
             if not self._sharers[part_id]:
                 del self._sharers[part_id]
         if counts:
             self._counts[key] = counts
-        for part_id, (_, inside) in counts.items():
-            self._sharers.setdefault(part_id, {})[key] = inside
+        for part_id, (_, from_inside) in counts.items():
+            self._sharers.setdefault(part_id, {})[key] = from_inside
 
     def is_held(self, key: Any) -> bool:
         """Whether something other than the list's items referred to a part of this item when it was last counted."""
@@ -103,7 +111,7 @@ class ListItems:
                 return True
         return False
 
-    def with_other_parts(self, counted: Mapping[Any, Counts]) -> set[Any]:
+    def with_changed_sharing(self, counted: Mapping[Any, ReferenceCounts]) -> set[Any]:
         """Returns the keys of the items whose set of shared parts has changed. The pickle does not show that: if code
         replaces a shared part by a copy, the item has the same bytes."""
         return {key for key, counts in counted.items() if counts.keys() != self._counts.get(key, {}).keys()}
@@ -128,18 +136,18 @@ class ListItems:
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
             # There may be many items, so `map` and its kin take the place of loops in Python.
             without_shared_parts = filterfalse(self._counts.__contains__, keys)
-            alone = cpython.keys_without_references(items, without_shared_parts)
-            values = list(map(items.__getitem__, alone))
+            unheld_keys = cpython.keys_without_references(items, without_shared_parts)
+            values = list(map(items.__getitem__, unheld_keys))
             classes = _classes_if_unshared(values)
             if not classes:
                 return set()
-            if classes <= _DATA:
+            if classes <= _BUILT_IN_DATA:
                 # The saved bytes of a pickled entry begin with the byte `OPAQUE`.
-                pickles = zip(alone, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
+                pickles = zip(unheld_keys, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
                 return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
-            earlier = [saved[key].pieces for key in alone]
+            earlier = [saved[key].pieces for key in unheld_keys]
             is_unchanged = map(same_bytes, self._codec.encode_each(values, earlier), earlier)
-            return set(compress(alone, is_unchanged))
+            return set(compress(unheld_keys, is_unchanged))
         return set()
 
 
@@ -153,7 +161,7 @@ def _classes_if_unshared(values: list[Any]) -> set[type] | None:
     classes = set[type]()
     while level:
         classes.update(map(type, level))
-        if not (classes <= _DATA or all(map(_shows_all_references, level))):
+        if not (classes <= _BUILT_IN_DATA or all(map(_shows_all_references, level))):
             return None
         if SCALARS.issuperset(map(type, cpython.referents(*level))):  # flat items need no loop in Python
             break
@@ -176,7 +184,7 @@ def _shows_all_references(value: Any) -> bool:
         return value.base is None and not (value.dtype.hasobject or weakref.getweakrefcount(value))
     # A class that keeps `object.__new__` has no base written in C, which could hide references.
     is_of_python = kind is TypeKind.MUTABLE and type(value).__new__ is object.__new__  # type: ignore[comparison-overlap]
-    return (kind in _TRANSPARENT or is_of_python) and not weakref.getweakrefcount(value)
+    return (kind in _COUNTABLE_KINDS or is_of_python) and not weakref.getweakrefcount(value)
 
 
 def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, Counter[int]]]:
@@ -185,7 +193,7 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
     saved = saved_parts([item], skipped=[actor])
     entered = {id(part) for part in saved.values() if kind_of(part) not in NO_STATE and type(part) is not FunctionType}
     parts: dict[int, object] = {}
-    inside = defaultdict[int, Counter[int]](Counter)
+    from_inside = defaultdict[int, Counter[int]](Counter)
     holders = [item]
     for holder in holders:  # the list grows
         for part in cpython.referents(holder):
@@ -194,8 +202,8 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
             is_entered = id(part) in entered or kind_of(part) is TypeKind.CONTAINER
             if not is_entered or part is item:
                 continue
-            inside[id(part)][id(holder)] += 1
+            from_inside[id(part)][id(holder)] += 1
             if id(part) not in parts:
                 parts[id(part)] = part
                 holders.append(part)
-    return parts, inside
+    return parts, from_inside

@@ -2,20 +2,27 @@
 
 Python's pickler writes frames of about 64 KiB, with the small buffers (arrays, `bytes`, long strings) between the
 opcodes. If a deque drops its first array, all later bytes shift, and chunks.py would have to write every chunk again.
-So the pickle of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
+So the pickle of a deque of 1,000 arrays of 10 kB, for example, is divided into three sections:
 
 - the 10 MB of the arrays' buffers, one after the other. They are stored in *packs* of whole buffers, and a pack
   keeps its bytes when earlier buffers are removed;
 - the *outline*: all other bytes, here 25 kB of opcodes;
 - a list of lengths, which say how many bytes to take from the outline and from the buffers, in turn.
 
-chunks.py stores the three parts. It names each chunk by its content, so an unchanged pack is not written again.
+With dots for opcodes, and letters for the bytes of two buffers:
+
+    pickle    ...AAAA..BBBBB.
+    outline   ......
+    buffers   AAAABBBBB
+    lengths   3, 4, 2, 5, 1, 0
+
+chunks.py stores the three sections. It names each chunk by its content, so an unchanged pack is not written again.
 
 The pickle arrives as a list of byte strings, its *pieces* (pieces.py). A piece is either one frame, or bytes of a large
 buffer, which the pickler writes outside the frames. Only frames are divided.
 
-`join_parts` gives exactly the pickle's bytes again, wherever they were cut. So if `_divide` misreads an opcode and cuts
-in the wrong place, that costs space, and never data.
+`join_sections` gives exactly the pickle's bytes again, wherever they were cut. So if `_divide` misreads an opcode and
+cuts in the wrong place, that costs space, and never data.
 """
 
 from __future__ import annotations
@@ -89,7 +96,7 @@ _OTHER_OPCODES: Final = _other_opcodes()
 
 @dataclass(slots=True)
 class _DividedPiece:
-    """One piece of a pickle, and its share of the three parts."""
+    """One piece of a pickle, and its share of the three sections."""
 
     piece: bytes
     outline: bytes
@@ -110,9 +117,9 @@ def _divide(piece: bytes) -> _DividedPiece:
     outline = []
     lengths: list[int] = []
     buffers = []
-    taken = 0
+    divided_until = 0
     # Each turn of the loop skips to the next opcode with a buffer. The opcode is followed by the buffer's length in
-    # `width` bytes, and then by the buffer, `piece[start:end]`. `piece[:taken]` is divided already.
+    # `width` bytes, and then by the buffer, `piece[start:end]`. `piece[:divided_until]` is divided already.
     while skipped := _OTHER_OPCODES.match(piece, scan_at):
         opcode_at = skipped.end()
         width = _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])
@@ -122,30 +129,30 @@ def _divide(piece: bytes) -> _DividedPiece:
         end = start + int.from_bytes(piece[opcode_at + 1 : start], "little")
         if end > len(piece):
             break  # a large buffer, which is in the next pieces
-        outline.append(piece[taken:start])
+        outline.append(piece[divided_until:start])
         buffers.append(view[start:end])
-        lengths += start - taken, end - start
-        taken = scan_at = end
-    lengths += len(piece) - taken, 0
-    return _DividedPiece(piece, b"".join([*outline, piece[taken:]]), lengths, buffers, is_frame=True)
+        lengths += start - divided_until, end - start
+        divided_until = scan_at = end
+    lengths += len(piece) - divided_until, 0
+    return _DividedPiece(piece, b"".join([*outline, piece[divided_until:]]), lengths, buffers, is_frame=True)
 
 
 class DividedPickle:
-    """The three parts of one pickle."""
+    """The three sections of one pickle."""
 
     def __init__(self, pieces: Pieces, earlier: DividedPickle | None) -> None:
         """`earlier`: the last pickle of the same value, whose unchanged frames need no second pass."""
-        old = earlier._divided if earlier else []
-        self._divided: list[_DividedPiece] = []
+        old = earlier._divided_pieces if earlier else []
+        self._divided_pieces: list[_DividedPiece] = []
         for position, piece in enumerate(pieces):
             is_unchanged = position < len(old) and old[position].piece == piece
-            self._divided.append(old[position] if is_unchanged else _divide(piece))
-        self.buffers: Final = b"".join(chain.from_iterable(divided.buffers for divided in self._divided))
+            self._divided_pieces.append(old[position] if is_unchanged else _divide(piece))
+        self.buffers: Final = b"".join(chain.from_iterable(divided.buffers for divided in self._divided_pieces))
         # A reused `_DividedPiece` still refers to the earlier pickle's memory. To free that memory, give each one the
         # new piece, and a single view of its share of `self.buffers`.
         view = memoryview(self.buffers)
         end = 0
-        for divided, piece in zip(self._divided, pieces, strict=True):
+        for divided, piece in zip(self._divided_pieces, pieces, strict=True):
             start = end
             end += len(piece) - len(divided.outline)
             divided.piece = piece
@@ -163,7 +170,7 @@ class DividedPickle:
         each limit towards yes: 10% becomes 8%. So a pickle near a limit does not keep switching between divided and
         undivided.
         """
-        frames = [frame for frame in self._divided if frame.is_frame]
+        frames = [frame for frame in self._divided_pieces if frame.is_frame]
         frame_bytes = sum(len(frame.piece) for frame in frames)
         buffer_bytes = len(self.buffers)
         buffer_count = sum(len(frame.lengths) // 2 - 1 for frame in frames)  # every pair but the last has a buffer
@@ -181,18 +188,21 @@ class DividedPickle:
 
     def outline(self) -> Iterator[tuple[bytes, bool]]:
         """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""
-        for is_frame, run in groupby(self._divided, lambda divided: divided.is_frame):
+        for is_frame, run in groupby(self._divided_pieces, lambda divided: divided.is_frame):
             if is_frame:
                 yield b"".join(divided.outline for divided in run), True
             else:
                 yield from ((divided.piece, False) for divided in run)
 
     def lengths(self) -> bytes:
-        return b"".join(struct.pack(f"<{len(divided.lengths)}Q", *divided.lengths) for divided in self._divided)
+        return b"".join(struct.pack(f"<{len(divided.lengths)}Q", *divided.lengths) for divided in self._divided_pieces)
 
     def pack_starts(self, stored: Collection[memoryview]) -> list[int]:
         """Returns the offsets in `buffers` at which the packs begin. `stored`: the packs of the last write. Wherever
         the bytes of a stored pack occur again, a pack begins, so that the stored pack need not be written again.
+
+        For example, the stored packs are ABCD and EFGH, where each letter is a buffer of 10 kB. After A is removed, the
+        packs are BCD and EFGH, and only BCD is written. Cutting by size alone would give BCDE and FGH, both new.
 
         A stored pack below `PACK_BYTES` is not looked for. So it merges with new neighbours, and packs stay large."""
         full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
@@ -201,7 +211,7 @@ class DividedPickle:
         data = self.buffers
         view = memoryview(self.buffers)
         # `lengths` is [outline, buffer, outline, buffer, ..., outline, 0]. Take the buffers, without the final 0.
-        buffer_lengths = chain.from_iterable(divided.lengths[1:-1:2] for divided in self._divided)
+        buffer_lengths = chain.from_iterable(divided.lengths[1:-1:2] for divided in self._divided_pieces)
         bounds = [0, *accumulate(buffer_lengths)]  # where each buffer begins: only there may a pack begin
         starts: list[int] = []
         position = 0
@@ -215,8 +225,8 @@ class DividedPickle:
         return starts
 
 
-def join_parts(outline: bytes, lengths: bytes, buffers: bytes) -> bytes:
-    """Returns the pickle. Raises `ValueError` if the parts do not belong together."""
+def join_sections(outline: bytes, lengths: bytes, buffers: bytes) -> bytes:
+    """Returns the pickle. Raises `ValueError` if the sections do not belong together."""
     if len(lengths) % struct.calcsize("<QQ") != 0:
         raise ValueError("the lengths are not in pairs")
     joined = bytearray()

@@ -22,7 +22,7 @@ from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
 from raft_actors.kv.protocol.conditions import MISSING
 
 PAGE: Final = "p"
-"""Begins the last part of a page's key. The key of a single entry ends in the entry's number alone, in hex."""
+"""Begins the last component of a page's key. The key of a single entry ends in the entry's number alone, in hex."""
 PAGE_ENTRIES: Final = 32
 """Part of the stored format: page 1 has the entries 32 to 63."""
 ENTRY_BYTES_MAX: Final = 256
@@ -42,7 +42,8 @@ class EntryKeys:
         self._changed_pages: set[int] = set()
 
     def read(self, stored: Mapping[str, Pieces]) -> dict[int, Pieces]:
-        """Returns the entries. `stored`: the table's values, by the last part of the path. Raises `ValueUnreadable`."""
+        """Returns the entries. `stored`: the table's values, by the last component of the path. Raises
+        `ValueUnreadable`."""
         entries = {}
         try:
             for name, pieces in stored.items():

@@ -121,9 +121,9 @@ def same_bytes(first: Pieces, second: Pieces | None) -> bool:
         while at < len(piece):
             if not rest:
                 rest = next(others)
-            part = rest[: len(piece) - at]
-            if not piece.startswith(part, at):
+            compared = rest[: len(piece) - at]
+            if not piece.startswith(compared, at):
                 return False
-            at += len(part)
-            rest = rest[len(part) :]
+            at += len(compared)
+            rest = rest[len(compared) :]
     return True

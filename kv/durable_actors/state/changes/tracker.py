@@ -8,9 +8,16 @@ pickle of an attribute may therefore refer to an object in an earlier attribute'
 object's position in the pickler's memo, which shifts when an earlier attribute gains or loses an object. The largest
 attributes are pickled first, so that a change of a small attribute does not shift the references in a large one.
 
-Tables (each `kv.Table` and `kv.List`, entries.py) and large containers of immutable items (diffs/) are stored under
-keys of their own, and the attributes' pickles only refer to them. The key `index` lists the attributes. In this file, a
-path is a key without the actor's prefix, and a pickle is held as a list of byte strings, its pieces (pieces.py).
+Tables (each `kv.Table` and `kv.List`) and large containers of immutable items are stored apart, and the attributes'
+pickles only refer to them. For example, an object with a number, a table and a large set has these *paths*, which are
+keys without the object's prefix:
+
+    index                      the attributes' names (`StateIndex`)
+    a/count, a/jobs, a/seen    the attributes' pickles
+    t/0/0, t/0/1, ...          the entries of `jobs`, which is table 0 (entries.py)
+    d/0, d/0/0, ...            the set `seen`, and its diffs (diffs/)
+
+In memory, a pickle is a list of byte strings, its *pieces* (pieces.py).
 
 `dirty_check` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
@@ -34,7 +41,7 @@ import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.layout import (
     ALIASES,
@@ -48,22 +55,23 @@ from raft_actors.kv.durable_actors.layout import (
 )
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.aliases import AliasCost, UsedEntry, find_aliases, repeated_parts
-from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry, find_aliases, repeated_parts
+from raft_actors.kv.durable_actors.state.changes.attribute_errors import attribute_error
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues, sizes_by_path
+from raft_actors.kv.durable_actors.state.changes.diffs.memo import paths_in
 from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS
-from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedContainers, paths_in
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TableEntries
-from raft_actors.kv.durable_actors.state.changes.entry_cost import EntryCost
+from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedContainers
+from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
+from raft_actors.kv.durable_actors.state.changes.entry_cost import AliasCost, EntryCost
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
-from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec, any_table_number
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
 from raft_actors.kv.durable_actors.state.objects.primitives import Author
+from raft_actors.kv.durable_actors.state.objects.reductions import Dump
 from raft_actors.kv.durable_actors.state.objects.references import SavedReference
-from raft_actors.kv.durable_actors.state.objects.resources import holds_only_resources
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable, cannot_be_saved
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.state.warnings.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.warnings.places import Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.state.warnings.secret_attributes import warn_of_secrets
@@ -77,18 +85,27 @@ SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
 _SIMPLE: Final = SCALARS | {Table, List}
 """An object of these types has the same pickle at every dirty check. A table's pickle has none of its entries."""
-_Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
+_Compared: TypeAlias = list[tuple[TrackedTable, Comparison]]
 
 
-def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
-    """Decodes the key `index`. Returns the attributes' names in the object's order, the names in the order of their
-    pickles, and a dict that maps the path of each container saved as diffs to an attribute that holds the container."""
+class StateIndex(NamedTuple):
+    """The contents of the key `index`."""
+
+    names: list[str]
+    """The attributes, in the object's order."""
+    order: list[str]
+    """The attributes in the order of their pickles, and then `ALIASES` if there are any."""
+    container_attributes: dict[str, str]
+    """For each container that is saved as diffs, an attribute that holds it, as in `{"d/0": "seen"}`."""
+
+
+def read_index(data: bytes) -> StateIndex:
     try:
         names, order, *further = json.loads(data)
-        holders = dict(further[0]) if further else {}  # absent if there is no such container
+        container_attributes = dict(further[0]) if further else {}  # absent if there is no such container
     except (TypeError, ValueError):
         raise damaged("index") from None
-    return names, order, holders
+    return StateIndex(names, order, container_attributes)
 
 
 class ChangeTracker:
@@ -101,50 +118,59 @@ class ChangeTracker:
         self._codec = codec
         self._chunks = ChunkedValues()
         values = self._chunks.read(stored)
+
+        # The attributes as of the last dirty check.
         self._index = b"".join(values.get(INDEX, ())) if values else None
         """The stored index. None until the first dirty check of a new state."""
-        names, order, holders = ([], [], {}) if self._index is None else read_index(self._index)
+        names, order, container_attributes = ([], [], {}) if self._index is None else read_index(self._index)
         self.names = names
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
             raise damaged("attributes")
         self._pickles = {name: values[ATTRIBUTES + name] for name in order}
         """The pieces of each attribute's pickle, in the order of the pickles."""
-        self._containers = TrackedContainers(codec, self._chunks, values, holders)
+        self._containers = TrackedContainers(codec, self._chunks, values, container_attributes)
         self._is_restart = bool(values)
         """True from reading a stored state until the first dirty check has succeeded."""
-        self._tables: dict[int, TableEntries] = {}
-        """The tables in the attributes, by the id of the `Table`."""
-        self._stored_tables: dict[int, TableEntries] = {}
-        """The loaded tables, by number, until the first dirty check."""
-        self.places: Places = {}
-        """The class of each value inside the attributes that hold tables, as of the last time that a table was added or
-        removed. Shows when a plain dict or list has replaced a table (state/warnings/places.py)."""
-        self._next_table = 0
-        """The number for the next new table."""
         self._simple_values: list[Any] | None = None
         """The attributes' values at the last dirty check, if each was a scalar or a table. None: the next dirty check
         cannot use `_save_numbers`."""
         self._references: list[SavedReference] = []
         """The `ObjectRef`s in the attributes. The list is never read. It keeps alive the value or error that has been
         fetched for each reference (state/objects/references.py)."""
-        self.growth_bytes = 0
-        """How much larger the last dirty check has found the state; negative for smaller. This counts the pickles, and
-        not the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
-        self._slow_count = 0
-        """How many dirty checks in a row were slow."""
         self._tried_hashes: dict[str, object] = {}
         """For attributes whose loading runs the user's code, such as `__setstate__`: the result of `_hash_alone` when
         the attribute last passed a trial load. Saves repeating that trial (`_require_loadable`)."""
-        self._loss_check = LossCheck()
-        self._alias_cost = AliasCost()
-        self._entry_cost = EntryCost()
+
+        # The tables.
+        self._tables: dict[int, TrackedTable] = {}
+        """The tables in the attributes, by the id of the `Table`."""
+        self._loaded_tables: dict[int, TrackedTable] = {}
+        """The loaded tables, by number, until the first dirty check."""
+        self._next_table = 0
+        """The number for the next new table."""
+
+        # Results that the callers read.
+        self.growth_bytes = 0
+        """How much larger the last dirty check has found the state; negative for smaller. This counts the pickles, and
+        not the form in which they are stored. A full store accepts changes without growth (commit/committer.py)."""
         self.has_new_fields = False
         """Whether a loaded object lacked a field that its class has now, and so has got the field's default. The start
         then has to commit that default (start/starting.py)."""
         self.cancelled = ""
         """The loaded pseudo-attribute `CANCELLED`, which lists the cancelled tasks and timers of `__init__`
         (state/objects/init_tasks.py). `load` keeps it out of the attributes."""
+
+        # Only for warnings.
+        self.places: Places = {}
+        """The class of each value inside the attributes that hold tables, as of the last time that a table was added or
+        removed. Shows when a plain dict or list has replaced a table (state/warnings/places.py)."""
+        self._slow_count = 0
+        """How many dirty checks in a row were slow."""
+        self._loss_check = LossCheck()
+        self._alias_cost = AliasCost()
+        self._entry_cost = EntryCost()
+
         self._load_tables(values)
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -155,15 +181,15 @@ class ChangeTracker:
             if path.startswith(TABLES):
                 _, table, entry = path.split("/")
                 stored[int(table, 16)][entry] = data
-        for number, entries in stored.items():
-            self._stored_table(number).load(entries)
+        for number, table_values in stored.items():
+            self._loaded_table(number).load(table_values)
 
-    def _stored_table(self, number: int) -> TableEntries:
-        if number not in self._stored_tables:  # an empty table has no keys
-            entries = self._stored_tables[number] = TableEntries(Table(), number, self._codec, self._chunks)
-            self._tables[id(entries.table)] = entries
+    def _loaded_table(self, number: int) -> TrackedTable:
+        if number not in self._loaded_tables:  # an empty table has no keys
+            tracked = self._loaded_tables[number] = TrackedTable(Table(), number, self._codec, self._chunks)
+            self._tables[id(tracked.table)] = tracked
             self._next_table = max(self._next_table, number + 1)
-        return self._stored_tables[number]
+        return self._loaded_tables[number]
 
     def load(
         self,
@@ -185,11 +211,11 @@ class ChangeTracker:
         order = list(self._pickles)
 
         def table_of(number: int) -> Table[Any, Any]:
-            entries = self._stored_table(number)
+            tracked = self._loaded_table(number)
             # `loaded` grows during the load, so `order[len(loaded)]` is the attribute that is being unpickled.
-            if not entries.attribute:
-                entries.attribute = f"{self._class_name}.{order[len(loaded)]}"
-            return entries.table
+            if not tracked.attribute:
+                tracked.attribute = f"{self._class_name}.{order[len(loaded)]}"
+            return tracked.table
 
         try:
             outdated = self._codec.load(
@@ -208,31 +234,31 @@ class ChangeTracker:
             attributes.update({name: found[name] for name in self.names if name in found})
         for number, key_text, value in found.get(ALIASES, ()):
             if is_readable(value):
-                self._stored_table(number).load_alias(key_text, value)
+                self._loaded_table(number).load_alias(key_text, value)
 
     def pickles(self) -> dict[str, bytes]:
         """Returns the pickle of each attribute, in the order of the pickles."""
         return {name: b"".join(pieces) for name, pieces in self._pickles.items()}
 
-    def tables(self) -> list[TableEntries]:
+    def tables(self) -> list[TrackedTable]:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
         """Returns how many bytes belong to each attribute, for the cost of a call or the inspection of a state.
         `changes`: the result of the last `dirty_check`, or the keys that were just loaded."""
-        holders = {entries.number: self._holder_of(entries) for entries in self._tables.values()}
+        attribute_by_table = {tracked.number: self._attribute_name(tracked) for tracked in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
             if path.startswith(TABLES):
                 table_number = int(path.split("/")[1], 16)
-                written[holders[table_number]] += size_bytes
+                written[attribute_by_table[table_number]] += size_bytes
             elif path != INDEX:
-                written[attribute_of(path, self._containers.holders)] += size_bytes
+                written[attribute_of(path, self._containers.attribute_by_path)] += size_bytes
         return written
 
-    def _holder_of(self, entries: TableEntries) -> str:
+    def _attribute_name(self, tracked: TrackedTable) -> str:
         """Returns the name of the attribute that holds a table, without the class's name."""
-        return entries.attribute.removeprefix(f"{self._class_name}.")
+        return tracked.attribute.removeprefix(f"{self._class_name}.")
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
@@ -257,7 +283,7 @@ class ChangeTracker:
         # Step 1: pickle the attributes.
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         met_before = len(met)
-        pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
+        dump, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
 
         # Step 2: compare the entries.
@@ -267,17 +293,17 @@ class ChangeTracker:
 
         # Step 3: find and pickle the aliases.
         repeated = repeated_parts(compared)
-        aliases = find_aliases(attributes, pickled, tables, repeated, self._codec, is_restart=self._is_restart)
+        aliases = find_aliases(attributes, dump, tables, repeated, self._codec, is_restart=self._is_restart)
         if aliases:
-            pickles[ALIASES] = self._pickle_aliases(aliases, pickled, tables)
+            pickles[ALIASES] = self._pickle_aliases(aliases, dump, tables)
         self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
 
         # Step 4: from here on, the new bytes replace those of the last dirty check.
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
-        warn_of_secrets(self._class_name, attributes, pickled.classes)
+        warn_of_secrets(self._class_name, attributes, dump.classes)
         # The pickle of built-in data loses nothing, and a value that was just loaded has already lost what it would.
-        may_lose = bool(pickled.classes) and not self._is_restart
+        may_lose = bool(dump.classes) and not self._is_restart
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
@@ -288,51 +314,53 @@ class ChangeTracker:
         self._tables = tables
         self._is_restart = False
         self._references = references
-        self._stored_tables.clear()
+        self._loaded_tables.clear()
         # `_save_numbers` updates neither aliases nor containers that are saved as diffs, so there must be none. Even a
         # state of scalars can still list such a container: the bytes of a scalar may happen to look like pickle's
-        # reference to the container (diffs/tracking.py).
-        is_simple = not (aliases or self._containers.holders) and _SIMPLE.issuperset(map(type, attributes.values()))
+        # reference to the container (diffs/memo.py).
+        is_simple = not (aliases or self._containers.attribute_by_path) and _SIMPLE.issuperset(
+            map(type, attributes.values())
+        )
         self._simple_values = list(attributes.values()) if is_simple else None
         self._save_entries(compared, authors, changes)
-        for entries, _ in compared:
-            entries.aliased.clear()
+        for tracked, _ in compared:
+            tracked.aliases.clear()
         for alias in aliases:
-            alias.entries.aliased[alias.key] = alias.is_tolerated
+            alias.table.aliases[alias.key] = alias.is_tolerated
         return changes
 
-    def _pickle_aliases(self, aliases: list[UsedEntry], pickled: Pickled, tables: Mapping[int, TableEntries]) -> Pieces:
+    def _pickle_aliases(self, aliases: list[UsedEntry], dump: Dump, tables: Mapping[int, TrackedTable]) -> Pieces:
         """Returns the pickle of `ALIASES`, which has a row for each alias: the table's number, the key and the value.
 
         The attributes' pickler continues with the rows, so they refer to the very objects in the attributes."""
 
         def number_of(table: Table[Any, Any]) -> int | None:
-            entries = tables.get(id(table))
-            return None if entries is None else entries.number
+            tracked = tables.get(id(table))
+            return None if tracked is None else tracked.number
 
-        rows = [(alias.entries.number, alias.entries.key_text(alias.key), alias.value) for alias in aliases]
-        # An alias with `acts_as_alias` may be in no attribute, and so new to the pickler. Suppose that it holds two
+        rows = [(alias.table.number, alias.table.key_text(alias.key), alias.value) for alias in aliases]
+        # A forced alias may be in no attribute, and so new to the pickler. Suppose that it holds two
         # array views that overlap. To keep them overlapping, the codec needs two passes: the first finds the memory
-        # that they share (`roots`, state/objects/views.py). A continued pickler cannot start again, so a separate dump
+        # that they share (`covers`, state/objects/views.py). A continued pickler cannot start again, so a separate dump
         # serves as the first pass.
-        unwritten = [alias.value for alias in aliases if alias.acts_as_alias]
-        roots = None
+        unwritten = [alias.value for alias in aliases if alias.is_forced_alias]
+        covers = None
         if unwritten:
-            roots = self._codec.dump([unwritten], number_of).views.roots
-        return self._codec.dump([rows], number_of, after=pickled, roots=roots).values[-1]
+            covers = self._codec.dump([unwritten], number_of).views.covers
+        return self._codec.dump([rows], number_of, after=dump, covers=covers).pickles[-1]
 
-    def _warn_of_replaced_tables(self, attributes: Mapping[str, object], tables: dict[int, TableEntries]) -> None:
+    def _warn_of_replaced_tables(self, attributes: Mapping[str, object], tables: dict[int, TrackedTable]) -> None:
         """Updates `places`, and warns where a plain container has replaced a table. `tables`: the present tables."""
         old_and_new = self._tables | tables
-        holders = {self._holder_of(entries) for entries in old_and_new.values()}
+        names = {self._attribute_name(tracked) for tracked in old_and_new.values()}
         before = self.places
-        self.places = classes_by_place({name: attributes.get(name) for name in holders})
+        self.places = classes_by_place({name: attributes.get(name) for name in names})
         warn_of_plain(self._class_name, before, self.places, "edit a container in place, as in `del items[:-20]`")
 
     def _pickle_attributes(
         self, attributes: Mapping[str, Any], *, may_search: bool
-    ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
-        """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
+    ) -> tuple[Dump, dict[str, list[bytes]], dict[int, TrackedTable]]:
+        """Returns the dump, each attribute's pickle with the largest first, and the tables by id.
         `may_search`: whether to look for large containers that are not yet saved as diffs.
 
         One pass of pickling is usually enough. But a pass can show that its own pickles will not do, and the
@@ -351,29 +379,31 @@ class ChangeTracker:
         may_sort = len(order) > 1
         containers.begin()
         while True:
-            pickled, tables = self._dump(attributes, order, tables)
+            dump, tables = self._dump(attributes, order, tables)
             earlier = [self._pickles.get(name, []) for name in order]
-            has_changed = pickled.values != earlier
+            has_changed = dump.pickles != earlier
             # If nothing has changed, keep the earlier `bytes` objects: identical objects compare at no cost later.
-            pickles = dict(zip(order, pickled.values if has_changed else earlier, strict=True))
+            pickles = dict(zip(order, dump.pickles if has_changed else earlier, strict=True))
             if has_changed and may_search:
                 may_search = False
-                size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
-                if containers.search(pickled, size_bytes, self._pickles):
+                size_bytes = sum(len(piece) for pieces in dump.pickles for piece in pieces)
+                has_new_container = containers.search(dump, size_bytes, self._pickles)
+                if has_new_container:
                     continue
             pickled_order = order
             if has_changed and may_sort:
                 order = sorted(order, key=lambda name: _size_class(pickles[name]), reverse=True)
             if order != pickled_order:  # pickle again, with the largest first
                 may_sort = False
-            elif containers.compare(attributes, pickles, pickled, tables.values()):
+                continue
+            are_all_still_tracked = containers.compare(attributes, pickles, dump, tables.values())
+            if are_all_still_tracked:
                 break
-            else:  # a container has returned into its attribute's pickle, which changes the sizes
-                may_sort = True
+            may_sort = True  # a container has returned into its attribute's pickle, which changes the sizes
         self._warn_if_slow(clock() - began_s)
         if has_changed or containers.changed_paths():
-            self._require_loadable(pickled, attributes, order)
-        return pickled, pickles, tables
+            self._require_loadable(dump, attributes, order)
+        return dump, pickles, tables
 
     def _replaced_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
         """Returns the attributes in which one number has replaced another. None: something else may have changed."""
@@ -404,11 +434,11 @@ class ChangeTracker:
         return changes
 
     def _dump(
-        self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
-    ) -> tuple[Pickled, dict[int, TableEntries]]:
+        self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TrackedTable] | None = None
+    ) -> tuple[Dump, dict[int, TrackedTable]]:
         """Returns the pickles, and the tables that they refer to. `known`: the tables that this dirty check's previous
         pass has found, so that a new table keeps its number. None in the first pass."""
-        found: dict[int, TableEntries] = {}
+        found: dict[int, TrackedTable] = {}
         current = ""  # the attribute that is being pickled
 
         def each_value() -> Iterator[object]:
@@ -419,21 +449,24 @@ class ChangeTracker:
         def number_of(table: Table[Any, Any]) -> int:
             if id(table) in found:  # the codec pickles the attributes twice if it finds overlapping views
                 return found[id(table)].number
-            entries = (known or self._tables).get(id(table))
-            if entries is None:
-                entries = TableEntries(table, self._next_table, self._codec, self._chunks)
+            tracked = (known or self._tables).get(id(table))
+            if tracked is None:
+                tracked = TrackedTable(table, self._next_table, self._codec, self._chunks)
                 self._next_table += 1
-            entries.attribute = f"{self._class_name}.{current}"
-            found[id(table)] = entries
-            return entries.number
+            tracked.attribute = f"{self._class_name}.{current}"
+            found[id(table)] = tracked
+            return tracked.number
 
         try:
             memo = self._containers.initial_memo()
             return self._codec.dump(each_value(), number_of, earlier=self._pickles.values(), initial_memo=memo), found
         except Unsaveable as failure:
-            raise self._error(attributes, order[failure.position], failure) from None
+            failed = order[failure.position]
+            raise attribute_error(
+                self._class_name, self._codec, attributes, failed, failure, is_from_init=self._index is None
+            ) from None
 
-    def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
+    def _require_loadable(self, dump: Dump, attributes: Mapping[str, Any], order: list[str]) -> None:
         """Loads the pickles on trial if they hold a new class, or if loading a changed attribute runs the user's code.
         Raises `TypeMismatch` if the trial fails."""
         hashes = {name: tried for name, tried in self._tried_hashes.items() if name in attributes}
@@ -443,62 +476,38 @@ class ChangeTracker:
             # A load builds the containers that are saved as diffs first, so a changed one precedes every attribute.
             is_after_change = bool(self._containers.changed_paths())
             for position, name in enumerate(order):
-                if pickled.values[position] != self._pickles.get(name):
+                if dump.pickles[position] != self._pickles.get(name):
                     is_after_change = True
                     yield position
                 # This pickle is unchanged, but may refer to a list in an earlier attribute that has changed. A
                 # `__setstate__` in this attribute would then get the changed list, and could fail on it.
-                elif is_after_change and any(map(is_built_by_user, pickled.classes_by_value[position])):
-                    hashes[name] = self._hash_alone(attributes[name], pickled)
+                elif is_after_change and any(map(is_built_by_user, dump.classes_by_value[position])):
+                    hashes[name] = self._hash_alone(attributes[name], dump)
                     if hashes[name] != self._tried_hashes.get(name):
                         yield position
 
         try:
-            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False, changed=changed())
+            self._codec.require_loadable(dump, map(attributes.get, order), has_table_entries=False, changed=changed())
         except Unsaveable as failure:
-            raise self._error(attributes, order[failure.position], failure) from None
+            failed = order[failure.position]
+            raise attribute_error(
+                self._class_name, self._codec, attributes, failed, failure, is_from_init=self._index is None
+            ) from None
         self._tried_hashes = hashes
 
-    def _hash_alone(self, value: Any, pickled: Pickled) -> object:
+    def _hash_alone(self, value: Any, dump: Dump) -> object:
         """Returns a hash of an attribute, including what it shares with other attributes. If no hash can show a change,
         returns a new `object()`, which equals no earlier result. That is so if the attribute holds a changed container
         that is saved as diffs, because the container's items are not in the pickle."""
         try:
-            alone = self._codec.dump(
-                [value], any_table_number, earlier=pickled.values, initial_memo=pickled.initial_memo
-            )
+            alone = self._codec.dump([value], any_table_number, earlier=dump.pickles, initial_memo=dump.initial_memo)
         except Unsaveable:  # on its own, a chain of objects can be too deep
             return object()
-        pieces = tuple(alone.values[0])
+        pieces = tuple(alone.pickles[0])
         changed = self._containers.changed_paths()
         if changed and any(changed & paths_in(piece) for piece in pieces):
             return object()
         return hash(pieces)
-
-    def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
-        """Returns one error that names the attribute `failed`, and every other attribute that cannot be saved."""
-        if failed == WHOLE:  # `__getstate__` has returned no dict of attributes, so `transient=` cannot help
-            failure.advice = failure.advice or "leave that object out in __getstate__"
-            return cannot_be_saved({f"the state of {self._class_name}": failure})
-        failures = {}
-        dispensable = {}  # the failed attributes that hold no data of a call, for which the error advises `transient=`
-        is_from_init = self._index is None
-        for name, value in attributes.items():
-            found = failure if name == failed else self._failure_of(value)
-            if found is None:
-                continue
-            description = f"the attribute {self._class_name}.{name}"
-            failures[description] = found
-            if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
-                dispensable[description] = name
-        return cannot_be_saved(failures, dispensable)
-
-    def _failure_of(self, value: Any) -> Unsaveable | None:
-        try:
-            self._codec.require_loadable(self._codec.dump([value], any_table_number), [value], is_whole=False)
-        except Unsaveable as failure:
-            return failure
-        return None
 
     def _save_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
         """Keeps these pickles for the next dirty check. Adds the changes of the pickles, the containers and the
@@ -513,24 +522,25 @@ class ChangeTracker:
         for name in self._pickles.keys() - pickles.keys():
             self._chunks.remove(ATTRIBUTES + name, changes)
             self.growth_bytes -= size_of(self._pickles[name])
-        old_holders = self._containers.holders
+        old_container_attributes = self._containers.attribute_by_path
         self.growth_bytes += self._containers.save(changes)
-        holders = self._containers.holders
+        container_attributes = self._containers.attribute_by_path
         order = list(pickles)
-        has_index_changed = names != self.names or order != list(self._pickles) or holders != old_holders
+        has_other_names = names != self.names or order != list(self._pickles)
+        has_index_changed = has_other_names or container_attributes != old_container_attributes
         if self._index is None or has_index_changed:
-            index = [names, order, holders] if holders else [names, order]
+            index = [names, order, container_attributes] if container_attributes else [names, order]
             self._index = json.dumps(index).encode()
             self._chunks.put(INDEX, [self._index], changes)
         self._pickles = pickles
         self.names = names
 
     def _save_entries(self, compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
-        for entries, comparison in compared:
-            self.growth_bytes += entries.apply(comparison, changes)
-            entries.watch(comparison.shared, authors)
+        for tracked, comparison in compared:
+            self.growth_bytes += tracked.apply(comparison, changes)
+            tracked.watch(comparison.held, authors)
         if compared:
-            self._entry_cost.check([entries for entries, _ in compared])
+            self._entry_cost.check([tracked for tracked, _ in compared])
 
     def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_count >= SLOW_COUNT or not self._pickles:
@@ -551,9 +561,9 @@ class ChangeTracker:
             )
 
 
-def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
+def _compare_entries(tables: Mapping[int, TrackedTable]) -> _Compared:
     """Compares each table in which an entry may have changed or was removed."""
-    return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
+    return [(tracked, tracked.compare()) for tracked in tables.values() if tracked.collect_uses()]
 
 
 def _size_class(pieces: list[bytes]) -> int:

@@ -3,6 +3,7 @@
 Start with pickling.py. A reduction is what `__reduce__` returns: the recipe by which a load builds an object.
 
 - pickling.py: pickles and loads attributes, table entries and results, with the rules of the other files.
+- reductions.py: chooses the rule for each pickled object. finders.py: resolves the names in a pickle during a load.
 - kinds.py: the table of types, which says whether a class's values can change, and which rule saves them.
 - parts.py: lists the objects inside a value.
 - primitives.py: saves locks, events, semaphores and queues without their waiters.

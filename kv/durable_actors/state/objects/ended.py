@@ -4,7 +4,7 @@ For example, a method stores a running thread in `job.thread`, and the actor cra
 `job.thread.is_alive()` is False and `join` returns at once, so the user's code can start the work again. The functions
 that build such objects in a load are in durable_actors/stored_names.py.
 
-pickling.py calls the reducers of this file. Each returns what a `__reduce__` method would.
+reductions.py calls the reducers of this file. Each returns what a `__reduce__` method would.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ class TypeKind(Enum):
 
     TUPLE = auto()
     """A tuple or a frozenset. It is constant if its items are."""
-    RECORD = auto()
+    FROZEN_STRUCT = auto()
     """A frozen dataclass or a named tuple. It is constant if its fields are."""
     FUNCTION = auto()
     """A function or a bound method. It is constant if it has no closure, and its `self` and defaults are constant."""
@@ -150,7 +150,7 @@ ALWAYS_CONSTANT: Final = (
     TypeKind.PLACEMENT_GROUP,
 )
 RESOURCES: Final = (TypeKind.THREAD, TypeKind.TASK, TypeKind.EXECUTOR, TypeKind.EVENT_LOOP, TypeKind.RESOURCE)
-FROZEN: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.FUNCTION)
+FROZEN: Final = (TypeKind.TUPLE, TypeKind.FROZEN_STRUCT, TypeKind.FUNCTION)
 """These values cannot change themselves, but may hold something that can."""
 
 CLASSES_MAX: Final = 10_000
@@ -177,7 +177,7 @@ def _look_up(cls: type) -> TypeKind:
             listed = getattr(sys.modules.get(module), name.removesuffix("+"), None)
             if cls is listed or (name.endswith("+") and listed in cls.__mro__):
                 return kind
-    return TypeKind.RECORD if _is_record(cls) else TypeKind.MUTABLE
+    return TypeKind.FROZEN_STRUCT if _is_frozen_struct(cls) else TypeKind.MUTABLE
 
 
 def imported(*names: str) -> tuple[type, ...]:
@@ -191,7 +191,7 @@ def imported(*names: str) -> tuple[type, ...]:
     return tuple(classes)
 
 
-def _is_record(cls: type) -> bool:
+def _is_frozen_struct(cls: type) -> bool:
     """Whether the class is a named tuple or a frozen dataclass whose objects can hold nothing but their fields."""
     if issubclass(cls, tuple):
         return hasattr(cls, "_fields") and not cls.__dictoffset__  # 0: its objects have no `__dict__`
@@ -224,7 +224,7 @@ def contents(frozen: Any) -> Iterable[Any]:
     """Returns what a value of a kind in `FROZEN` holds."""
     if isinstance(frozen, tuple | frozenset):
         return frozen
-    if kind_of(frozen) is TypeKind.RECORD:
+    if kind_of(frozen) is TypeKind.FROZEN_STRUCT:
         fields = [getattr(frozen, field.name, None) for field in dataclasses.fields(frozen)]
         return [*fields, *getattr(frozen, "__dict__", {}).values()]
     if hasattr(frozen, "__self__"):  # a bound method or a built-in function

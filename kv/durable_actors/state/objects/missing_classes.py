@@ -14,8 +14,8 @@ from typing import Any
 
 from raft_actors.kv.durable_actors.layout import damaged
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
+from raft_actors.kv.durable_actors.state.objects.finders import find_only_tables
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.durable_actors.state.objects.pickling import find_only_tables
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.pickling import stored_names
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind

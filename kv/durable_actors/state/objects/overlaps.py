@@ -5,7 +5,7 @@ For example, `self.raw` is a `bytearray`, and `self.header = memoryview(self.raw
 
 - A *buffer* is an object with a block of memory: a NumPy array, a `bytearray`, a `memoryview`, an array of `array` or
   `ctypes`, or the storage of a PyTorch tensor.
-- A *loose* buffer may show another object's memory, as `self.header` does.
+- A *borrower* is a buffer that may show another object's memory, as `self.header` does.
 - The *owner* is the object to which the memory belongs, here `self.raw`.
 
 `overlapping` serves views.py. `changing_together` and `overlapping_between` serve state/changes/aliases.py, which
@@ -86,7 +86,7 @@ def buffers_among(objects: Collection[object]) -> list[Any]:
     return [obj for obj in objects if type(obj) in buffer_classes]
 
 
-def is_loose(buffer: object) -> bool:
+def may_borrow_memory(buffer: object) -> bool:
     """Whether a buffer may show memory that it does not own, and that can change."""
     if is_tensor_storage(buffer):
         # PyTorch forbids resizing a storage that it shares with NumPy.
@@ -154,31 +154,31 @@ def _is_writable(buffer: object) -> bool:
 # -- the buffers of one pickle ----------------------------------------------------------------------------------------
 
 
-def overlapping(loose: list[object], saved: list[object]) -> list[list[Extent]]:
+def overlapping(borrowers: list[object], saved: list[object]) -> list[list[Extent]]:
     """Returns the groups of buffers in which a write to one buffer changes another. Each group is sorted by address.
 
-    `loose`: the pickle's loose buffers. `saved`: all objects of the pickle."""
-    groups = [group for group in _group_by_address(_candidates(loose, saved)) if _can_write_to_another(group)]
+    `borrowers`: the pickle's borrowers. `saved`: all objects of the pickle."""
+    groups = [group for group in _group_by_address(_candidates(borrowers, saved)) if _can_write_to_another(group)]
     if not groups:
         return []
-    trackers = pandas_blocks.groups_by_array(saved)
+    trackers = pandas_blocks.trackers_by_array(saved)
     return [group for group in groups if not _is_copied_on_write(group, trackers)]
 
 
-def _candidates(loose: list[object], saved: list[object]) -> list[object]:
+def _candidates(borrowers: list[object], saved: list[object]) -> list[object]:
     """Returns the buffers whose addresses need comparing. Addresses are slow to get, so a buffer is a candidate only if
     another buffer has the same owner."""
-    owners = [owner_of(buffer) for buffer in loose]
+    owners = [owner_of(buffer) for buffer in borrowers]
     buffer_count_by_owner = Counter(map(id, owners))
-    loose_classes = set(map(type, loose))
-    if any(hasattr(cls, "data_ptr") for cls in loose_classes):
+    borrower_classes = set(map(type, borrowers))
+    if any(hasattr(cls, "data_ptr") for cls in borrower_classes):
         # A tensor from `torch.from_numpy` hides its owner, which may be any buffer.
         candidates = buffers_among(saved)
     else:
         candidates = buffers_among([obj for obj in saved if id(obj) in buffer_count_by_owner])
     buffer_count_by_owner.update(map(id, candidates))  # a saved owner shows its memory too
 
-    for buffer, owner in zip(loose, owners, strict=True):
+    for buffer, owner in zip(borrowers, owners, strict=True):
         if buffer_count_by_owner[id(owner)] > 1:
             candidates.append(buffer)
     without_repeats = {id(buffer): buffer for buffer in candidates}
@@ -227,12 +227,12 @@ def _is_copied_on_write(group: list[Extent], trackers: dict[int, int]) -> bool:
 # -- the buffers of separate pickles ----------------------------------------------------------------------------------
 
 
-def changing_together(loose: list[object], saved: list[object]) -> list[list[object]]:
+def changing_together(borrowers: list[object], saved: list[object]) -> list[list[object]]:
     """Like `overlapping`, for buffers in separate pickles, which a load would separate.
 
     The user gets an error for such a group, so this test is stricter: the group must have a buffer that code can write
     to now. A read-only array does not count, and neither does the array of a pandas index."""
-    groups = overlapping(loose, saved) if loose else []
+    groups = overlapping(borrowers, saved) if borrowers else []
     if not groups:
         return []
     index_ids = set()
@@ -248,21 +248,21 @@ def changing_together(loose: list[object], saved: list[object]) -> list[list[obj
     return changing
 
 
-def overlapping_between(pickler: pickle.Pickler, loose: list[object], others: list[object]) -> list[object]:
+def overlapping_between(pickler: pickle.Pickler, borrowers: list[object], others: list[object]) -> list[object]:
     """Returns the pickler's buffers that overlap with a buffer outside its pickle.
 
-    `loose`: the pickler's loose buffers. `others`: the objects of other pickles."""
+    `borrowers`: the pickler's borrowers. `others`: the objects of other pickles."""
     other_buffers = buffers_among(others)
     if not other_buffers:
         return []
-    all_loose = [*loose, *filter(is_loose, other_buffers)]
-    if not all_loose:
+    all_borrowers = [*borrowers, *filter(may_borrow_memory, other_buffers)]
+    if not all_borrowers:
         return []
     written = cpython.written_by(pickler)
     outside_ids = set(map(id, other_buffers)).difference(map(id, written))
 
     found = []
-    for group in changing_together(all_loose, written + others):
+    for group in changing_together(all_borrowers, written + others):
         if any(id(buffer) in outside_ids for buffer in group):
             found += [buffer for buffer in group if id(buffer) not in outside_ids]
     return found

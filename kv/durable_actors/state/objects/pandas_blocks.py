@@ -5,15 +5,17 @@ columns in blocks. Each block or index has a reference tracker, which lists all 
 and pandas copies the array before a write if there are others. The pickles of pandas leave the trackers out, so after a
 load a write to `price` would change `open` too.
 
-So this file pickles each block or index (`holder` in the code) together with a list that stands for its tracker (the
-values of `Groups`). The pickler writes each list once, so the blocks and indexes that had one tracker load with the
-same list, and `fill_holder` gives them one tracker again.
+So this file pickles each *holder* of an array, a block or an index, together with a list that stands for its tracker:
 
-The pickles of release 1.1.0 have no such lists. So every load first guesses (`grouping`): it gives one tracker to all
-blocks and indexes whose memory belongs to the same object. The guess is wrong only for frames that the user has built
-from one array with `copy=False`. If the pickle does have the lists, they replace the guess.
+1. The blocks of `open` and `price` have one tracker, so `reduce_holder` adds the same empty list to both.
+2. The pickler writes that list once, so both blocks load with one list.
+3. The load calls `fill_holder` for each block, which gives the blocks of one list one tracker again.
 
-`groups_by_array` and `arrays_of_indexes` serve overlaps.py, which must know the arrays that pandas protects from
+The pickles of release 1.1.0 have no such lists. So every load first guesses (`guessing_trackers`): it gives one tracker
+to all blocks and indexes whose memory belongs to the same object. The guess is wrong only for frames that the user has
+built from one array with `copy=False`. If the pickle does have the lists, they replace the guess.
+
+`trackers_by_array` and `arrays_of_indexes` serve overlaps.py, which must know the arrays that pandas protects from
 writes.
 
 This file and kv/pickling/stored_names.py read private attributes of pandas.
@@ -28,7 +30,7 @@ from typing import Any, Final, TypeAlias
 from raft_actors.kv.durable_actors.state.objects.kinds import imported
 from raft_actors.kv.pickling.stored_names import fill_holder, references_of
 
-Groups: TypeAlias = dict[int, list[Any]]
+TrackerLists: TypeAlias = dict[int, list[Any]]
 """One list for each group of blocks and indexes that share an array. The key is an `id()` that identifies the group."""
 
 HOLDER_MAKERS: Final = (
@@ -47,11 +49,11 @@ def holder_classes() -> tuple[type, ...]:
     return imported("pandas.Index", "pandas._libs.internals.Block", "pandas.core.internals.managers.SingleBlockManager")
 
 
-def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
+def reduce_holder(tracker_lists: TrackerLists, copies: dict[int, Any], holder: Any) -> Any:
     """Returns pandas' own `__reduce__` result for a block or index, with the list for its tracker added to the state.
 
-    `groups`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled instead
-    of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""
+    `tracker_lists`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled
+    instead of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""
     _, tracker = references_of(holder)
     if tracker is None:
         return NotImplemented
@@ -62,22 +64,22 @@ def reduce_holder(groups: Groups, copies: dict[int, Any], holder: Any) -> Any:
         copies[id(holder.values)] = arguments[0]
         arguments = (holder.values, *arguments[1:])
     own_state = rest[0] if rest else None
-    group = groups.setdefault(id(tracker), [])
+    tracker_list = tracker_lists.setdefault(id(tracker), [])
     # The sixth element of a reduction is the function that a load calls with the new object and its state.
-    return make, arguments, (own_state, group), None, None, fill_holder
+    return make, arguments, (own_state, tracker_list), None, None, fill_holder
 
 
-def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
+def guessing_trackers(make: Any, tracker_lists: TrackerLists, owner_of: Callable[[Any], Any]) -> Any:
     """Wraps `make`, one of `HOLDER_MAKERS`, for a load. The wrapper gives each new block or index the same tracker as
-    the earlier ones whose memory has the same owner. `groups`: the load's lists, by the id of the object that owns the
-    memory."""
+    the earlier ones whose memory has the same owner. `tracker_lists`: the load's lists, by the id of the object that
+    owns the memory."""
 
     def join(made: Any) -> Any:
         holder, tracker = references_of(made)
         if tracker is not None:
             owner = owner_of(_arrays(holder)[0])
-            group = groups.setdefault(id(owner), [])
-            fill_holder(holder, (None, group))
+            tracker_list = tracker_lists.setdefault(id(owner), [])
+            fill_holder(holder, (None, tracker_list))
         elif hasattr(holder, "mgr_locs"):  # a block without a tracker, in another version of pandas: share nothing
             holder.values = holder.values.copy()
         return made
@@ -92,7 +94,7 @@ def grouping(make: Any, groups: Groups, owner_of: Callable[[Any], Any]) -> Any:
     return lambda *arguments: join(make(*arguments))
 
 
-def groups_by_array(saved: list[Any]) -> dict[int, int]:
+def trackers_by_array(saved: list[Any]) -> dict[int, int]:
     """For the blocks and indexes among these objects, maps the id of each array to the id of its reference tracker."""
     classes = holder_classes()
     holders = [references_of(obj) for obj in saved if issubclass(type(obj), classes)]

@@ -121,7 +121,7 @@ def _reduce_to_parts(value: Any) -> Any:
         return object, (), [entry for entry in value._entries.copy().values() if type(entry) is not UnreadEntry]
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # a global function is code, not state
         return object, ()
-    if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
+    if kind is TypeKind.FROZEN_STRUCT and _has_own_pickle(type(value)) and not is_constant(value):
         return NotImplemented
     if kind in FROZEN:
         return object, (), list(contents(value))
@@ -177,7 +177,7 @@ def reachable(
             continue
         if cls is FunctionType:
             pending += (obj.__closure__, obj.__defaults__, obj.__kwdefaults__)
-        elif kind is TypeKind.RECORD:
+        elif kind is TypeKind.FROZEN_STRUCT:
             pending += contents(obj)
         elif kind is TypeKind.ARRAY:
             pending.append(obj.base)

@@ -5,7 +5,7 @@
     any other actor                  is saved as its id
     a placement group of `__init__`  loads as the corresponding group of the next `__init__`
 
-pickling.py calls the `reduce_` functions, which return what a `__reduce__` method would.
+reductions.py calls the `reduce_` functions, which return what a `__reduce__` method would.
 """
 
 from __future__ import annotations

@@ -37,7 +37,15 @@ LATE_TRANSFER_S: Final = 0.2
 
 @dataclass(eq=False)
 class SavedReference:
-    """One `ObjectRef`, and what a dirty check saves of it."""
+    """One `ObjectRef`, and what a dirty check saves of it. A reference passes through these states:
+
+    state                                 `outcome`  `transfer`  `is_unsaved`  is pickled as
+    its task is running                   None       None        True          lost
+    ready, but slow to arrive (rare)      None       a future    True          lost
+    fetched                               set        None        True          its outcome
+    known to be committed                 set        None        False         its outcome
+
+    A reference that was loaded, or is fetched at its first pickle, begins with the values of the last row."""
 
     reference: Any
     token: bytes

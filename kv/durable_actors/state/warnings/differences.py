@@ -31,7 +31,7 @@ ARRAY_ITEMS: Final = 10_000
 """About how many items of a large array are compared, at equal distances."""
 
 _CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
-_COMPOUND: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
+_COMPOUND: Final = (TypeKind.TUPLE, TypeKind.FROZEN_STRUCT, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
 DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
 """The kinds that are compared. The others, such as locks and tables, are saved in their own way, or are no state."""
 _ABSENT: Final = object()
@@ -102,7 +102,9 @@ def _is_compared(pair: _Pair) -> bool:
 
 def decides_its_pickle(value: Any) -> bool:
     """Whether the value is an object whose pickle may leave something out."""
-    return kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD, TypeKind.DATA_FRAME) and _has_own_pickle(type(value))
+    return kind_of(value) in (TypeKind.MUTABLE, TypeKind.FROZEN_STRUCT, TypeKind.DATA_FRAME) and _has_own_pickle(
+        type(value)
+    )
 
 
 def _is_of_one_class(pair: _Pair) -> bool:

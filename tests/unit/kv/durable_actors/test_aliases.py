@@ -441,7 +441,7 @@ class TestNoCallScansATable:
         assert compared_count(board) == 1
 
     def test_many_held_entries_cause_one_warning(self, caplog: pytest.LogCaptureFixture) -> None:
-        board, held = Board(), {key: [] for key in range(entries.SHARED_ENTRIES_WARNING)}
+        board, held = Board(), {key: [] for key in range(entries.HELD_ENTRIES_WARNING)}
         board.run(lambda self: self.jobs.update(held))
         board.run(id)
         assert caplog.text.count("entries of the container in Board.jobs") == 1

@@ -196,7 +196,7 @@ def test_any_bytes_are_joined_as_they_were(frames: list[list[bytes]]) -> None:
     pieces = [b"".join([pickle.FRAME, bytes(8), *frame]) for frame in frames]
     divided = packing.DividedPickle(pieces, packing.DividedPickle(pieces[::2], None))
     outline = b"".join(piece for piece, _ in divided.outline())
-    assert packing.join_parts(outline, divided.lengths(), divided.buffers) == b"".join(pieces)
+    assert packing.join_sections(outline, divided.lengths(), divided.buffers) == b"".join(pieces)
 
 
 @given(*[st.lists(st.sampled_from([b"", b"a", b"aa", b"ab"]), max_size=3)] * 2)
@@ -212,7 +212,7 @@ def test_a_mapped_array_is_rejected_after_other_arrays_too() -> None:
         box().keep([np.zeros(1), np.frombuffer(mmap.mmap(-1, 16))[1:]])
 
 
-@pytest.mark.parametrize("part", chunks.PARTS)
+@pytest.mark.parametrize("part", chunks.SECTIONS)
 def test_a_damaged_part_is_an_error(part: str) -> None:
     put(chunks.ChunkedValues(), [noise(seed, 5000) for seed in range(30)], stored := dict[str, Any]())
     key = "c/" + stored["a/x"][part][0]

@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.durable_actors.commit import staging
-from raft_actors.kv.durable_actors.state.changes import entries
+from raft_actors.kv.durable_actors.state.changes import entries, outside_holders
 from tests.support.kv import diffs
 from tests.support.kv.differential.driver import FAULTS, WAYS, Crash, Fault, Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
@@ -185,6 +185,6 @@ def test_the_scripts_expose_a_class_that_saves_nothing(name: str) -> None:
 
 
 def test_the_driver_notices_a_change_that_a_dirty_check_has_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entries, "is_constant", lambda value: isinstance(value, Hashable))
+    monkeypatch.setattr(outside_holders, "is_constant", lambda value: isinstance(value, Hashable))
     with pytest.raises(AssertionError, match="the store differs from the object"):
         history_of(SUBJECTS["Board"], [Send("step_cached")] * 2, Counter())

@@ -28,7 +28,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.state.changes import aliases, entries, items
+from raft_actors.kv.durable_actors.state.changes import entries, entry_cost, items
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import classes
@@ -298,7 +298,7 @@ class TestCost:
         assert ["an item of the list in Chat.items" in each for each in warnings(caplog)] == [True]
 
     def test_many_held_items_get_a_warning(self, caplog: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(entries, "SHARED_ENTRIES_WARNING", 20)
+        monkeypatch.setattr(entries, "HELD_ENTRIES_WARNING", 20)
         (actor := filled()).run(lambda self: setattr(self, "cache", self.items[:]))
         actor.run(id)
         assert "many entries of the container in Chat.items (20)" in caplog.text
@@ -688,7 +688,7 @@ class TestCostlySharing:
     ) -> None:
         """One pickling takes less than the limit, and a dirty check pickles a shared item several times."""
         self.post(actor := release(), 1, lambda self: [self.other, Costly(shared_s)])
-        for _ in range(aliases.ALIASES_SLOW_COUNT):
+        for _ in range(entry_cost.ALIASES_SLOW_COUNT):
             assert not slowed(caplog)
             actor.run(lambda self: self.items.append(Costly(private_s)))
         assert slowed(caplog) == ["items of Chat.items"] * is_slow

@@ -12,7 +12,7 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.state.changes.diffs.census import take_census
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
-from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects import reductions
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
@@ -124,7 +124,7 @@ def pay_bob(staging: Entities) -> dict[str, tuple[int, int]]:
 def call_as_release_2_1(method: str, *arguments: object, transient: tuple[str, ...] = ()) -> None:
     """That release has saved each handle by its own pickle."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(StateCodec, "_reduce_store_handle", lambda *_: NotImplemented, raising=False)
+        patch.setattr(reductions, "_reduce_store_handle", lambda *_: NotImplemented)
         bank = bank_in("prod", transient=transient)
         get(getattr(bank["ann"], method).remote(*arguments))
         bank.stop()

@@ -8,7 +8,7 @@ shared item or a renamed class. `FrozenFields` notices code that changes a froze
 A level is held as *columns*: lists of objects that are probably alike. The first level has the container's items, or a
 dict's keys and its values. Above, the second level is `[1, "a", 2, "b"]`. Four kinds of objects qualify (kinds.py):
 *scalars*, such as numbers and strings; *constants*, such as dates and enum members; tuples and frozensets; and
-*records*, which here are named tuples and frozen dataclasses.
+*frozen structs*: named tuples and frozen dataclasses.
 
 Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
 functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.
@@ -47,14 +47,17 @@ class NotDiffable(Exception):
 
 @dataclass(slots=True)
 class Census:
-    """What some items consist of, at all depths."""
+    """What some items consist of, at all depths.
+
+    For the items `[p, p]`, where `p` is the named tuple `Point(1, 2)`, `scalars` is `[1, 2, 1, 2]`, `object_count` is
+    2, `identities` is `{id(p): 2}`, and `names` is `{"shop.Point(x,y)": 2}`."""
 
     scalars: list[Any] = field(default_factory=list)
     object_count: int = 0
     """The number of objects that are not scalars."""
     identities: Counter[int] = field(default_factory=Counter)
-    """Counts the tuples, frozensets and records (frozen dataclasses and named tuples) by id. A program may compare
-    those with `is`, so a load must not make two objects of one."""
+    """Counts the tuples, frozensets and frozen structs by id. A program may compare those with `is`, so a load must
+    not make two objects of one."""
     names: Counter[str] = field(default_factory=Counter)
     """The classes, with their fields, and the enum members that a load would have to find."""
     dataclasses: list[list[Any]] = field(default_factory=list)
@@ -105,7 +108,7 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     if kind is TypeKind.SCALAR:
         census.scalars += items
         return []
-    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or _runs_user_code(cls, kind):
+    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.FROZEN_STRUCT) or _runs_user_code(cls, kind):
         raise NotDiffable
     census.object_count += len(items)
     _count_names(items, kind, census.names)
@@ -132,7 +135,7 @@ def _count_names(items: list[Any], kind: TypeKind, names: Counter[str]) -> None:
     if issubclass(cls, Enum):
         for member, count in Counter(item._name_ for item in items).items():
             names[f"{name}.{member}"] += count
-    elif kind is TypeKind.RECORD:
+    elif kind is TypeKind.FROZEN_STRUCT:
         fields = items[0]._fields if issubclass(cls, tuple) else items[0].__dataclass_fields__
         names[f"{name}({','.join(fields)})"] += len(items)
     elif name.partition(".")[0] not in sys.stdlib_module_names:
@@ -149,7 +152,7 @@ def _runs_user_code(cls: type, kind: TypeKind) -> bool:
     reducers = reducers_of(cls)
     if reducers is not None and reducers.is_users:
         return True
-    if kind is not TypeKind.RECORD:
+    if kind is not TypeKind.FROZEN_STRUCT:
         return False
     return any(_is_users_method(getattr(cls, name, None)) for name in _PICKLE_METHODS)
 
@@ -163,16 +166,16 @@ def _is_users_method(method: object) -> bool:
     return not is_generated and not module.startswith("raft_actors.")
 
 
-def _fields_of(records: list[Any]) -> list[list[Any]]:
+def _fields_of(structs: list[Any]) -> list[list[Any]]:
     """Returns one list for each slot of these objects of one class, and one for the values of all their `__dict__`s."""
-    cls = type(records[0])
+    cls = type(structs[0])
     slots = []
     for base in cls.__mro__:
         slots += [name for name, member in vars(base).items() if type(member) is MemberDescriptorType]
-    # The `map` calls `getattr(record, name, None)` for each record, without a loop in Python.
-    columns = [list(map(getattr, records, repeat(name), repeat(None))) for name in slots]
+    # The `map` calls `getattr(struct, name, None)` for each struct, without a loop in Python.
+    columns = [list(map(getattr, structs, repeat(name), repeat(None))) for name in slots]
     if cls.__dictoffset__:  # the objects have a `__dict__`
-        columns.append([value for record in records for value in record.__dict__.values()])
+        columns.append([value for struct in structs for value in struct.__dict__.values()])
     return columns
 
 
@@ -181,19 +184,20 @@ class FrozenFields:
 
     def __init__(self) -> None:
         self._by_class: dict[type, list[list[Any]]] = {}
-        """For each class: the list of its watched objects, followed by the lists that `_fields_of` gave for them."""
+        """For each class: its watched objects, followed by the lists that `_fields_of` gave for them. For
+        `a = Point(1, 2)` and `b = Point(3, 4)` with slots, that is `[[a, b], [1, 3], [2, 4]]`."""
 
     def watch(self, census: Census) -> None:
         """Notes the present fields of the frozen dataclasses in the census."""
-        for records in census.dataclasses:
-            columns = [records, *_fields_of(records)]
-            known = self._by_class.setdefault(type(records[0]), [[] for _ in columns])
+        for structs in census.dataclasses:
+            columns = [structs, *_fields_of(structs)]
+            known = self._by_class.setdefault(type(structs[0]), [[] for _ in columns])
             for column, added in zip(known, columns, strict=True):
                 column.extend(added)
 
     def have_changed(self) -> bool:
         """Whether any field of a watched object now holds another object than it did in `watch`."""
-        for records, *old_fields in self._by_class.values():
-            if not all(map(are_identical, old_fields, _fields_of(records))):
+        for structs, *old_fields in self._by_class.values():
+            if not all(map(are_identical, old_fields, _fields_of(structs))):
                 return True
         return False

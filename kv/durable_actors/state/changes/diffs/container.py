@@ -1,10 +1,16 @@
 """Saves one large dict, list, set or deque of immutable items by its changes, and loads it again.
 
-For example, a call adds one entry to a dict of 100,000. `TrackedContainer.compare` compares the dict, item by item and
-by identity, with the shallow copy from the last save. The copy is called the *columns*: the list of the items, or for a
-dict the lists of the keys and of the values. `save` then appends a small diff to the journal (journal.py). If the
-journal is full, or much has changed, a compaction writes the columns whole, as a new *base*. `load` applies the diffs
-to the base.
+A container is held as *columns*: the list of its items, or for a dict the lists of its keys and of its values. The
+store has the columns as they once were, the *base*, and a journal of the later *diffs* (journal.py). A diff has *edits*
+for each column: (position, how many items to remove, items to insert). For example, with a dict:
+
+    {"a": 1, "b": 2}     base    ["a", "b"]         [1, 2]
+    scores["c"] = 3      diff    [(2, 0, ["c"])]    [(2, 0, [3])]
+    scores["a"] = 9      diff    []                 [(0, 1, [9])]
+
+`TrackedContainer.compare` compares the container with the columns of the last dirty check, by the identity of the items
+(edits.py). `save` appends the diff. If the journal is full, or much has changed, a *compaction* writes a new base
+instead. `load` applies the diffs to the base.
 
 One pickler writes the base and the following diffs. So a diff refers to the classes and the items that are stored
 already, and an item that the container holds twice is one object after a load. After a restart or a failed dirty check
@@ -14,7 +20,7 @@ already, and an item that the container holds twice is one object after a load. 
     diff: (digest, edits of the first column[, edits of the second column])
 
 The digest covers the names of the items' classes, fields and enum members, so that a load notices a renamed one. A
-`Census` says what some items consist of (census.py). An *edit* replaces one range of a column (edits.py).
+`Census` says what some items consist of (census.py).
 
 tracking.py chooses the containers, and calls `compare` and `save` in each dirty check. If `compare` raises
 `NotDiffable`, the container is pickled with its attribute again.
@@ -41,10 +47,11 @@ from raft_actors.kv.durable_actors.state.changes.diffs.edits import (
     find_edits,
     inserted_items,
 )
-from raft_actors.kv.durable_actors.state.changes.diffs.journal import DiffJournal, page_path, spare_bytes
+from raft_actors.kv.durable_actors.state.changes.diffs.journal import DiffJournal, segment_path, spare_bytes
 from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS, pickle_built_in
 from raft_actors.kv.durable_actors.state.changes.pieces import size_of
-from raft_actors.kv.durable_actors.state.objects.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.reductions import Dump
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.pickling.pickles import Finder
 
@@ -64,7 +71,11 @@ than comparing the items (numbers.py)."""
 
 @dataclass(slots=True)
 class ContainerUpdate:
-    """What a dirty check has found in one container. With neither a base nor a diff, nothing has to be written."""
+    """What a dirty check has found in one container. There are three cases:
+
+    - No change: only `container` and `columns` are set, and nothing has to be written.
+    - A diff: every field is set except `base`.
+    - A compaction: `base`, `dump`, `added` and `growth_bytes` are set, beside the first two fields."""
 
     container: TrackedContainer
     columns: list[list[Any]]
@@ -72,7 +83,7 @@ class ContainerUpdate:
     added: Census = field(default_factory=Census)
     """The census of the items that the diff inserts. With a base, the census of all items."""
     removed: Census = field(default_factory=Census)
-    pickled: Pickled | None = None
+    dump: Dump | None = None
     """The pickler that has written the base or the diff."""
     base: list[bytes] | None = None
     diff: bytes | None = None
@@ -85,13 +96,13 @@ class ContainerUpdate:
 
     @property
     def has_identities(self) -> bool:
-        """Whether the container has, or had at the last dirty check, a tuple or a record (a frozen dataclass or named
-        tuple). A load must keep the identity of such items, so tracking.py checks with `holds_any` that the rest of the
-        state shares none of them."""
+        """Whether the container has, or had at the last dirty check, a tuple or a frozen struct (a frozen dataclass or
+        named tuple). A load must keep the identity of such items, so shared_items.py checks with `holds_any` that the
+        rest of the state shares none of them."""
         return bool(self.added.identities or self.container.identities)
 
     def holds_any(self, ids: Collection[int]) -> bool:
-        """Whether the container now has a tuple or a record with one of these ids."""
+        """Whether the container now has a tuple or a frozen struct with one of these ids."""
         earlier = {} if self.base else self.container.identities  # with a base, `added` has all items
         # An earlier object is still there if the container held it more often than the diff removes it.
         for item_id in filter(earlier.__contains__, ids):
@@ -114,30 +125,38 @@ class TrackedContainer:
         self.journal = DiffJournal(path)
         self._stored_base = b""
         """The pickle of the base, from `read` until the first dirty check."""
+
+        # The items as of the last dirty check.
         self._shape = _shape_of(live)
         """The name of the container's class, and a deque's maxlen."""
         self._columns: list[list[Any]] = []
         self.identities = Counter[int]()
-        """How often the container holds each tuple, frozenset or record, by id (`Census.identities`)."""
+        """How often the container holds each tuple, frozenset or frozen struct, by id (`Census.identities`)."""
         self._names = Counter[str]()
         """How often each class and enum member occurs in the items (`Census.names`)."""
         self._frozen = FrozenFields()
         """Notices a frozen dataclass among the items that was changed with `object.__setattr__`."""
-        self._open_dump: Pickled | None = None
-        """The pickler that the next diff continues. None: that diff begins with a new pickler."""
-        self._has_base_pickler = False
-        """Whether the pickler of `_open_dump` has also written the base, and so can refer to every stored item."""
+
+        # Whether the next change can be a diff, or needs a new base.
         self._is_base_due = True
         """Whether the next dirty check has to write a base: none is stored yet, or the stored items are outdated."""
         self._has_stored_order = True
         """Whether the columns have the order of the stored items. If not, as after the load of a set, the positions in
         a diff would mean other items, so the next change writes a base."""
+        self._open_dump: Dump | None = None
+        """The pickler that the next diff continues. None: that diff begins with a new pickler."""
+        self._has_base_pickler = False
+        """Whether the pickler of `_open_dump` has also written the base, and so can refer to every stored item."""
+        self._shifts = 0
+        """How many of the journal's edits change a column's length."""
+
+        # Shortcuts for a container that rarely changes.
         self._unchanged_count = 1
         """The dirty checks since the last change. A load counts as one."""
         self._numbers_pickle: list[bytes] | None = None
         """The pickle of a container of numbers that has not changed for `QUIET_DIRTY_CHECKS`; else None."""
-        self._shifts = 0
-        """How many of the journal's edits change a column's length."""
+
+        # Whether diffs are worth their cost.
         self._compaction_debt = 0
         """The counter that `DEBT_MAX` limits."""
         self.dirty_check_count = 0
@@ -149,12 +168,14 @@ class TrackedContainer:
     def read(self, values: Mapping[str, list[bytes]]) -> None:
         """Keeps the stored base and journal for `load`, and unpickles nothing. `values`: the pieces of the stored
         values, by path. Raises `ValueUnreadable`."""
-        page_count = sum(path.startswith(self.path + "/") for path in values)
-        pages = [page_path(self.path, page) for page in range(max(page_count, 1))]
-        if not all(path in values for path in (self.path, *pages)):
+        segment_count = sum(path.startswith(self.path + "/") for path in values)
+        segments = [segment_path(self.path, segment) for segment in range(max(segment_count, 1))]
+        if not all(path in values for path in (self.path, *segments)):
             raise damaged("diffs")
         self._stored_base = b"".join(values[self.path])
-        self.journal = DiffJournal(self.path, len(self._stored_base), [b"".join(values[page]) for page in pages])
+        self.journal = DiffJournal(
+            self.path, len(self._stored_base), [b"".join(values[segment]) for segment in segments]
+        )
 
     def load(self, find: Finder | None) -> bool:
         """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
@@ -247,8 +268,8 @@ class TrackedContainer:
             return self._compaction(columns, growth_bytes)
         if added.object_count:
             self._codec.encode(new)  # checks that the items can be loaded; a diff cannot be loaded on its own
-        pickled = self._codec.dump([(_digest(names), *edits)], after=earlier)
-        diff = b"".join(pickled.values.pop())
+        dump = self._codec.dump([(_digest(names), *edits)], after=earlier)
+        diff = b"".join(dump.pickles.pop())
         growth_bytes = min(growth_bytes, len(diff))
         if not self.journal.has_space(diff, growth_bytes):
             return self._compaction(columns, growth_bytes)
@@ -257,7 +278,7 @@ class TrackedContainer:
             columns,
             added,
             removed,
-            pickled,
+            dump,
             diff=diff,
             has_new_pickler=earlier is None,
             growth_bytes=growth_bytes,
@@ -271,8 +292,8 @@ class TrackedContainer:
         # The last item of some class has gone. The base must not keep naming a class that the user may now delete.
         if self._names.keys() - names.keys():
             return True
-        # The diff may insert a tuple or record that is stored already. Only the base's pickler is sure to refer to
-        # the stored one. Another pickler may write a copy, and a load would then make two objects.
+        # The diff may insert a tuple or frozen struct that is stored already. Only the base's pickler is sure to refer
+        # to the stored one. Another pickler may write a copy, and a load would then make two objects.
         if self._has_base_pickler:
             return False
         return not self.identities.keys().isdisjoint(added.identities)
@@ -284,9 +305,9 @@ class TrackedContainer:
             raise NotDiffable
         census = take_census(columns)
         base = _digest(census.names), _shape_of(self.live), columns
-        pickled = self._codec.dump([base])
-        self._codec.require_loadable(pickled, [base], is_whole=True)
-        pieces = pickled.values.pop()
+        dump = self._codec.dump([base])
+        self._codec.require_loadable(dump, [base], has_table_entries=True)
+        pieces = dump.pickles.pop()
         if growth_bytes is None:
             base_bytes = size_of(pieces)
             if self.journal.stored_bytes:
@@ -295,7 +316,7 @@ class TrackedContainer:
                 # With a first base, the items move out of their attribute's pickle, and may take a few more bytes
                 # here. A full store must not reject that as growth, so a margin is subtracted.
                 growth_bytes = base_bytes - spare_bytes(base_bytes)
-        return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
+        return ContainerUpdate(self, columns, census, dump=dump, base=pieces, growth_bytes=growth_bytes)
 
     # -- saving -------------------------------------------------------------------------------------------------------
 
@@ -305,8 +326,8 @@ class TrackedContainer:
         self._count_unchanged(has_changed=update.columns is not self._columns)
         self._columns = update.columns
         self._stored_base = b""
-        if update.pickled is not None:
-            self._open_dump = update.pickled
+        if update.dump is not None:
+            self._open_dump = update.dump
         if update.base is not None:
             self._chunks.put(self.path, update.base, changes)
             self.journal.reset(size_of(update.base), changes)

@@ -3,7 +3,7 @@
 For example, a dict of 100,000 items is stored once, as its *base*. Each call that changes the dict appends a small diff
 here. When the journal is full, container.py compacts it: it writes a new base, and empties the journal.
 
-The journal is a sequence of headers and diffs, split into pages that are one key each. A journal that a release 1.x
+The journal is a sequence of headers and diffs, split into segments that are one key each. A journal that a release 1.x
 has stored has zeros after the last diff, and a reader stops at those.
 
 An empty journal has a capacity of about 1/16 of the base. A diff that adds 100 bytes of items to the container also
@@ -21,7 +21,7 @@ from raft_actors.kv.durable_actors.layout import Changes, damaged
 from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES
 from raft_actors.kv.protocol.conditions import MISSING
 
-PAGE_BYTES_MIN: Final = 1024
+SEGMENT_BYTES_MIN: Final = 1024
 SPARE_BYTES_MIN: Final = 2048
 SPARE_SHARE: Final = 16
 """The base is this many times as large as a new journal's capacity. So on average, compactions write about this many
@@ -34,13 +34,13 @@ in the pickles before it, and a load has to read them with one unpickler."""
 class DiffJournal:
     """The journal as of the last dirty check."""
 
-    def __init__(self, path: str, base_bytes: int = 0, pages: Sequence[bytes] = ()) -> None:
-        """`path` and `base_bytes`: where the base is stored, and its size. `pages`: the journal's stored pages. Raises
-        `ValueUnreadable`."""
+    def __init__(self, path: str, base_bytes: int = 0, segments: Sequence[bytes] = ()) -> None:
+        """`path` and `base_bytes`: where the base is stored, and its size. `segments`: the journal's stored segments.
+        Raises `ValueUnreadable`."""
         self._path = path
         self.base_bytes = base_bytes
-        self._data = bytearray().join(pages)
-        self._page_count = len(pages)
+        self._data = bytearray().join(segments)
+        self._segment_count = len(segments)
         # Cut off the zeros that a release 1.x has stored after the last diff.
         used_bytes = sum(_HEADER.size + len(diff) for diff, _ in self.diffs())
         del self._data[used_bytes:]
@@ -77,26 +77,28 @@ class DiffJournal:
     def append(self, diff: bytes, growth_bytes: int, changes: Changes, *, has_new_pickler: bool) -> None:
         """Writes the diff after the others, and changes the journal's capacity by `growth_bytes`."""
         start = len(self._data)
-        page_bytes = _page_bytes(self.base_bytes)
+        segment_bytes = _segment_bytes(self.base_bytes)
         self._capacity_bytes += growth_bytes
         self._data += _HEADER.pack(len(diff), has_new_pickler) + diff
-        first_page = start // page_bytes
-        last_page = (len(self._data) - 1) // page_bytes
-        for page in range(first_page, last_page + 1):
-            changes[page_path(self._path, page)] = bytes(self._data[page * page_bytes : (page + 1) * page_bytes])
-            self._page_count = max(self._page_count, page + 1)
+        first_segment = start // segment_bytes
+        last_segment = (len(self._data) - 1) // segment_bytes
+        for segment in range(first_segment, last_segment + 1):
+            changes[segment_path(self._path, segment)] = bytes(
+                self._data[segment * segment_bytes : (segment + 1) * segment_bytes]
+            )
+            self._segment_count = max(self._segment_count, segment + 1)
 
     def reset(self, base_bytes: int, changes: Changes) -> None:
-        """Empties the journal for a new base. An empty page stays, so that a load notices a lost journal."""
+        """Empties the journal for a new base. An empty segment stays, so that a load notices a lost journal."""
         self.remove(changes)
         self.base_bytes = base_bytes
         self._data = bytearray()
         self._capacity_bytes = spare_bytes(base_bytes)
-        changes[page_path(self._path, 0)] = b""
-        self._page_count = 1
+        changes[segment_path(self._path, 0)] = b""
+        self._segment_count = 1
 
     def remove(self, changes: Changes) -> None:
-        changes.update({page_path(self._path, page): MISSING for page in range(self._page_count)})
+        changes.update({segment_path(self._path, segment): MISSING for segment in range(self._segment_count)})
 
 
 def spare_bytes(base_bytes: int) -> int:
@@ -104,10 +106,10 @@ def spare_bytes(base_bytes: int) -> int:
     return base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
 
 
-def _page_bytes(base_bytes: int) -> int:
-    """Returns the size of a page for a base of this size. The formula is part of the stored format."""
-    return min(max(PAGE_BYTES_MIN, base_bytes // 4096), CHUNK_BYTES)
+def _segment_bytes(base_bytes: int) -> int:
+    """Returns the size of a segment for a base of this size. The formula is part of the stored format."""
+    return min(max(SEGMENT_BYTES_MIN, base_bytes // 4096), CHUNK_BYTES)
 
 
-def page_path(base_path: str, page: int) -> str:
-    return f"{base_path}/{page:x}"
+def segment_path(base_path: str, segment: int) -> str:
+    return f"{base_path}/{segment:x}"
