@@ -10,7 +10,14 @@ are called hosts. With two hosts, "chat" has these keys, beside the ordinary sta
 
 A *generation* is one set of hosts. A *deployment* by
 `kv.entities` starts a new generation. So does a *relocation*, in which the hosts replace themselves, as when their node
-is draining (entities/host/relocator.py). Earlier generations may still run while their entities pass to the new hosts.
+is draining (entities/host/relocator.py). Earlier generations may still run while their entities pass to the new hosts:
+
+    event                                       generation   deployment   hosts   earlier
+    kv.entities(..., hosts=2)                   "a"          "x"          2
+    a relocation                                "b"          "x"          2       ("a", 2)
+    the hosts of "a" end, and then
+    kv.entities(..., hosts=3, replace=True)     "c"          "y"          3       ("b", 2)
+    stop()                                      "d"          "y"          0       ("b", 2), ("c", 3)
 
 Decoding ignores unknown fields, so that a later release can add some. docs/internals/formats.md#durable-actors has the
 exact formats.
@@ -88,6 +95,10 @@ class CollectionPlan:
         if self.hosts == 0:
             return self.earlier
         return (*self.earlier, (self.generation, self.hosts))
+
+    def newest_hosts(self) -> list[HostId]:
+        """Returns the hosts of the last of the `generations`."""
+        return hosts_in(self.generations[-1])
 
     def hosts_of(self, entity_id: str) -> list[HostId]:
         """Returns the entity's host in each of the `generations`."""

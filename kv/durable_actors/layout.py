@@ -8,7 +8,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
       data/jobs%2Fcounter/
         notes                   the actor's warnings, for the command line
         guard                   exists while a copy writes new subtrees (admin/copying.py)
-        deleted/...             for ten minutes after an entity's deletion, the ids of its calls (entities/deletion.py)
+        deleted/...             for ten minutes after an entity's deletion, its tombstones (entities/deletion.py)
         5f0c1d2e3a4b/           the attributes' subtree
           index                   the names and the order of the attributes
           a/count                 the pickle of `self.count`

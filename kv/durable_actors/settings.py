@@ -102,7 +102,15 @@ def checked_names(transient: Any) -> frozenset[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
-    """A method of a durable class, with the options of its decorators.
+    """A method of a durable class, with the options of its decorators. A method has at most one of them:
+
+        decorator                          field set         runs_alone       may_commit_midway
+        none                                                 if it is sync    if it is a generator
+        `kv.stale`                         is_stale          if it is sync    if it is a generator
+        `kv.exclusive`                     is_exclusive      yes              no
+        `kv.once`                          once_by           yes              no
+        `kv.resumable`                     is_resumable      if it is sync    yes
+        `kv.resumable` on a generator      repeats_items     if it is sync    yes
 
     Add a new field last, because the pickle of a durable class lists the fields' values by position."""
 

@@ -221,23 +221,23 @@ def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
 
 
 class _Copy(OutsideWriter):
-    """One attempt to write a copy. Each `commit` of the base class compares the keys in `versions`, and raises one of
-    `INTERFERENCE` if another writer has changed them."""
+    """One attempt to write a copy. Each `commit` of the base class compares the keys in `required_versions`, and raises
+    one of `INTERFERENCE` if another writer has changed them."""
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
         _require_only_own(key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
         super().__init__(store, key)
         self._key = key
-        self._source = source
-        stored = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
-        self._stored = stored
-        """The manifest that the target has now."""
+        self._source_manifest = source
+        target = None if self.manifest is None else ActorManifest.decode(self.manifest.value)
+        self._target_manifest = target
+        """None: the target has no state. After the switch, this is the copy's manifest."""
         holder = None if self.head is None else ActorHead.decode(self.head)
-        if stored and source.version < stored.version and holder and ray_process.is_running(holder.actor):
+        if target and source.version < target.version and holder and ray_process.is_running(holder.actor):
             raise DurableActorError(
                 f"the copy has version {source.version}, and the running actor of {key!r} would migrate it to version "
-                f"{stored.version} again, so nothing was replaced: ray.kill that actor, copy again, and create "
+                f"{target.version} again, so nothing was replaced: ray.kill that actor, copy again, and create "
                 "the actor from the older class",
                 outcome="not_done",
             )
@@ -247,16 +247,18 @@ class _Copy(OutsideWriter):
         names yet, which `_remove_unused` would remove. So this commit then also rewrites the head key, which makes the
         later commits of that start fail."""
         changes: Changes = {self.keys.guard: True}
-        if self._stored is None:
+        if self._target_manifest is None:
             changes |= self._released_head()
         written = self.commit(changes)
-        self.versions[self.keys.guard] = written[self.keys.guard]
+        self.required_versions[self.keys.guard] = written[self.keys.guard]
         self._remove_unused()
 
     def complete(self, stored: Changes, messages: Changes) -> None:
         """Steps 2 and 3, with the results of `_read_source`."""
-        new = replace(self._source, attributes_subtree=random_name(), records_subtree=random_name(), replaced=())
-        old = self._stored
+        new = replace(
+            self._source_manifest, attributes_subtree=random_name(), records_subtree=random_name(), replaced=()
+        )
+        old = self._target_manifest
         if old is not None:
             # The target keeps its list of replaced actors, its cluster and its job, which say who may load it.
             new = replace(new, replaced=old.replaced, cluster=old.cluster, job=old.job)
@@ -265,13 +267,13 @@ class _Copy(OutsideWriter):
         if self._timing.wait_s:  # entities and in-memory stores have no leases to wait for
             self.mark()
         self._switch(new, messages)
-        self._stored = new
+        self._target_manifest = new
 
     def _under_new_keys(self, stored: Changes, new: ActorManifest) -> Iterator[tuple[str, object]]:
         """Yields each of the source's values, with the key that it gets in the target."""
         new_subtrees = {
-            self._source.attributes_subtree: new.attributes_subtree,
-            self._source.records_subtree: new.records_subtree,
+            self._source_manifest.attributes_subtree: new.attributes_subtree,
+            self._source_manifest.records_subtree: new.records_subtree,
         }
         for name, value in stored.items():
             subtree, _, path = name.partition("/")
@@ -281,7 +283,7 @@ class _Copy(OutsideWriter):
     def clean_up(self) -> None:
         """Step 4. After a failure of step 2 or 3, it removes the unfinished copy instead."""
         with contextlib.suppress(OperationError):  # the target's next start, copy or deletion removes the rest
-            if self.mark_change:  # the head key still has this copy's mark, for which the target's actor waits
+            if self.mark_renewal:  # the head key still has this copy's mark, for which the target's actor waits
                 self.commit(self._released_head())
             self._remove_unused()
             self.commit({self.keys.guard: MISSING})
@@ -304,7 +306,7 @@ class _Copy(OutsideWriter):
             except Conflict:
                 if not attempts_left:
                     raise
-        self.mark_change = {}
+        self.mark_renewal = {}
 
     def _released_head(self) -> Changes:
         """Returns the write that *releases* the head key, if that key exists. The write removes any mark, and fails the
@@ -320,7 +322,7 @@ class _Copy(OutsideWriter):
     def _remove_unused(self) -> None:
         """Removes the subtrees that the manifest does not name."""
         keys = self.keys
-        manifest = self._stored
+        manifest = self._target_manifest
         kept: tuple[str, ...] = (keys.guard, keys.notes, keys.deleted)
         if manifest is not None:
             kept += (keys.prefix(manifest.attributes_subtree), keys.prefix(manifest.records_subtree))

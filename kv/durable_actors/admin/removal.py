@@ -1,7 +1,7 @@
 """Removes a state's keys from any process, without the actor or its class.
 
 For a short time after each commit or check of its head key, a running actor may answer reads from its memory. That time
-is its *lease*. No read may show the state after its deletion, so a deletion takes these steps:
+is its *read lease*. No read may show the state after its deletion, so a deletion takes these steps:
 
 1. Write a mark into the head key, so that the actor can neither commit nor renew its lease, and wait until the lease
    has expired (commit/outside.py). An in-memory store has no leases, and skips this step.
@@ -55,7 +55,7 @@ class StateRemoval:
         first_batch = next(self._removals(self._received), {})
         # Removing the guard key makes an unfinished copy to this state fail, since its keys are deleted too
         # (copying.py).
-        self.first: Final = first_batch | {keys.manifest: MISSING, keys.head: MISSING, keys.guard: MISSING}
+        self.first_commit: Final = first_batch | {keys.manifest: MISSING, keys.head: MISSING, keys.guard: MISSING}
         """The changes of step 2. The caller commits them, and then calls `finish`."""
 
     def finish(self, removed: Mapping[str, int]) -> None:
@@ -64,7 +64,7 @@ class StateRemoval:
         self._log_lost(removed)
         if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
-        for batch in self._removals(name for name in self._received if name not in self.first):
+        for batch in self._removals(name for name in self._received if name not in self.first_commit):
             removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING})
             if not removal.held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
@@ -97,9 +97,9 @@ def delete_actor_state(store: Client, key: str) -> bool:
     with discovery.connect_again(store, allow_pickle=False) as reader:
         removal = StateRemoval(reader, key, keeps_received=False)
         if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
-            removed = _commit_after_lease(store, key, removal.first)
+            removed = _commit_after_lease(store, key, removal.first_commit)
         else:
-            removed = store.commit(then=removal.first).versions
+            removed = store.commit(then=removal.first_commit).versions
         removal.finish(removed)
     return bool(removed[ActorKeys(key).manifest])
 

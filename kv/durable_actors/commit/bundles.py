@@ -186,17 +186,17 @@ def _pack(contents: _Contents) -> Iterator[_Bundle]:
 
 
 def _pack_by_size(paths: list[str], contents: _Contents) -> Iterator[_Bundle]:
-    """Yields one bundle of these paths. If that would be too large, splits the paths, and packs each part."""
+    """Yields one bundle of these paths. If that would be too large, splits the paths, and packs each share."""
     raw = msgpack.packb({path: contents[path] for path in paths}, unicode_errors="surrogatepass")
     if len(raw) > RAW_BYTES_MAX:
-        part_count = math.ceil(len(raw) / RAW_BYTES_MAX)
+        bundle_count = math.ceil(len(raw) / RAW_BYTES_MAX)
     else:
         data = zlib.compress(raw, CHUNK_LEVEL if paths[0].startswith(CHUNKS) else LEVEL)
         if len(data) <= STORED_BYTES_MAX or len(paths) == 1:
             yield _Bundle(tuple(paths), data)
             return
-        part_count = math.ceil(len(data) / FULL_BYTES)
-    step = math.ceil(len(paths) / part_count)
+        bundle_count = math.ceil(len(data) / FULL_BYTES)
+    step = math.ceil(len(paths) / bundle_count)
     for start in range(0, len(paths), step):
         yield from _pack_by_size(paths[start : start + step], contents)
 
@@ -253,12 +253,17 @@ class Bundles:
 
     `prepare` changes nothing, and `apply` follows once the commit is known to be applied. So a rejected commit can be
     prepared again with fewer changes. One thread at a time uses this object: the one that loads, and then the one that
-    commits."""
+    commits.
+
+        the state                                      _is_converted    _values_to_convert
+        stays without bundles, as a durable actor's    False            None
+        gets bundles once it is no longer small        False            all its values, by path
+        has bundles                                    True             None
+    """
 
     def __init__(self) -> None:
         self._is_converted = False
-        self._convertible: dict[str, Any] | None = None
-        """All values of a state that may still be converted. None: it is converted, or must stay without bundles."""
+        self._values_to_convert: dict[str, Any] | None = None
         # The rest is empty until the state is converted.
         self._bundles: dict[str, _Bundle] = {}
         self._bundle_of: dict[str, str] = {}
@@ -267,7 +272,7 @@ class Bundles:
         """The uncompressed bytes of every path, bundled or not."""
         self._repeated: dict[str, int] = {}
         """The `_repeated_bytes` of each path that has any."""
-        self._last_of_table: dict[str, str] = {}
+        self._newest_bundle_of_table: dict[str, str] = {}
         """The name of each table's newest bundle, which takes its new entries."""
         self._next_number = 1
 
@@ -278,13 +283,13 @@ class Bundles:
         if bundles or manifest.format >= BUNDLED_FORMAT:
             self.apply(AttributesUpdate(values, own_keys={}, bundles=dict(bundles), converts=True))
         elif may_convert:
-            self._convertible = dict(values)
+            self._values_to_convert = dict(values)
         return values
 
     def forgo_conversion(self) -> None:
         """Leaves a state that has no bundles without them, until its next load. A start calls this if the store is too
         full for the conversion."""
-        self._convertible = None
+        self._values_to_convert = None
 
     def count_touched(self, changes: Changes) -> int:
         """Estimates how many bundles `prepare` would compress."""
@@ -295,11 +300,11 @@ class Bundles:
     def prepare(self, changes: Changes) -> AttributesUpdate:
         """Returns the writes that store these changes of paths."""
         if self._is_converted:
-            return self._bundle(changes, self._sizes)
-        if self._convertible is not None:
-            values = self._convertible | changes
+            return self._place_changes(changes, self._sizes)
+        if self._values_to_convert is not None:
+            values = self._values_to_convert | changes
             if not _is_small_state(values):
-                return self._convert(values, self._convertible, changes)
+                return self._convert(values, self._values_to_convert, changes)
         return AttributesUpdate(changes, own_keys=changes)
 
     def _convert(
@@ -308,7 +313,7 @@ class Bundles:
         """Returns the update that gives a state its first bundles. `values`: the whole state after the commit."""
         # A scan has "t/0/10" before "t/0/2". Entries of one age belong together, because they are trimmed together.
         in_order = {path: values[path] for path in sorted(values, key=len)}
-        update = self._bundle(in_order, stored_paths)
+        update = self._place_changes(in_order, stored_paths)
         # An unchanged value that keeps its own key need not be written again.
         update.own_keys = {
             path: value for path, value in update.own_keys.items() if value is MISSING or path in changed_paths
@@ -316,7 +321,7 @@ class Bundles:
         update.converts = True
         return update
 
-    def _bundle(self, changes: Changes, stored_paths: Container[str]) -> AttributesUpdate:
+    def _place_changes(self, changes: Changes, stored_paths: Container[str]) -> AttributesUpdate:
         """Takes each changed path out of its old place, and puts the new value into a bundle or under its own key."""
         update = AttributesUpdate(changes, own_keys={})
         # The changes of each bundle. A bundle that has no name yet is listed under its table, or under its only path.
@@ -336,17 +341,18 @@ class Bundles:
         return update
 
     def _repack(self, edits: Mapping[str, Changes], update: AttributesUpdate) -> None:
-        """Adds the edited bundles to the update. If a bundle has to be split, its first part keeps the name."""
+        """Adds the edited bundles to the update. If a bundle has to be split, the first of the results keeps the
+        name."""
         new_names = (f"{BUNDLES}{number:x}" for number in itertools.count(self._next_number))
         for name, edit in edits.items():
-            parts = list(_pack(self._edited(name, edit)))
+            packed = list(_pack(self._edited(name, edit)))
             if all(value is MISSING for value in edit.values()):
-                new_bytes = sum(len(part.data) for part in parts)
+                new_bytes = sum(len(bundle.data) for bundle in packed)
                 update.removals_growth_bytes += max(0, new_bytes - len(self._bundles[name].data))
             if name.startswith(BUNDLES):
-                update.bundles[name] = parts.pop(0) if parts else None
-            for part in parts:
-                update.bundles[next(new_names)] = part
+                update.bundles[name] = packed.pop(0) if packed else None
+            for bundle in packed:
+                update.bundles[next(new_names)] = bundle
 
     def _choose_bundle(self, path: str, value: object) -> str | None:
         """Returns the name of the bundle for this value. A new bundle gets its name only in `_repack`, so a stand-in is
@@ -365,7 +371,7 @@ class Bundles:
         table = _table_of(path)
         if table is None:
             return path
-        name = self._last_of_table.get(table)
+        name = self._newest_bundle_of_table.get(table)
         if name is not None:
             last = self._bundles[name]
             if len(last.paths) < PATHS_MAX and len(last.data) < FULL_BYTES:
@@ -383,7 +389,14 @@ class Bundles:
         """Returns the growth by which a full store judges an update that is not applied yet.
 
         That is at least the growth of the pickles, as the dirty check has found it. But lost compression is growth too.
-        Otherwise calls that replace zeros by noise could use up the overdraft, which all actors share."""
+        Otherwise calls that replace zeros by noise could use up the overdraft, which all actors share.
+
+        Suppose that a bundle has 1,000 bytes, so that its jitter is 64 bytes, and that its pickles keep their size:
+
+            the call                   the new bundle    growth
+            raises a counter           1,003 bytes       0
+            replaces zeros by text     9,000 bytes       9,000 - 1,000 - 64
+        """
         if not self._is_converted:  # there is no compression to lose
             return pickles_growth_bytes
         old_bytes = sum(len(self._bundles[name].data) for name in update.bundles if name in self._bundles)
@@ -406,9 +419,9 @@ class Bundles:
         """Notes that the store has applied the update."""
         if update.converts:
             self._is_converted = True
-            self._convertible = None
-        if self._convertible is not None:
-            apply_changes(self._convertible, update.changes)
+            self._values_to_convert = None
+        if self._values_to_convert is not None:
+            apply_changes(self._values_to_convert, update.changes)
         if not self._is_converted:
             return
         for path, value in update.changes.items():
@@ -432,11 +445,11 @@ class Bundles:
             self._next_number = max(self._next_number, _number_of(name) + 1)
             table = _table_of(bundle.paths[0])
             if table is not None:
-                self._last_of_table[table] = name
+                self._newest_bundle_of_table[table] = name
         self._bundles[name] = bundle
         self._bundle_of.update(dict.fromkeys(bundle.paths, name))
 
     def _note_removed(self, name: str) -> None:
         table = _table_of(self._bundles.pop(name).paths[0])
-        if table is not None and self._last_of_table.get(table) == name:
-            del self._last_of_table[table]
+        if table is not None and self._newest_bundle_of_table.get(table) == name:
+            del self._newest_bundle_of_table[table]

@@ -10,14 +10,16 @@ does not wait for a commit, so each checkpoint builds on those before it. If a c
 without a commit, all later ones do too, and the committer is closed. The actor then loads its state from the store
 again.
 
-One commit is in flight at a time. A lone caller makes the commit in its own thread (`wait`). Otherwise a background
-thread commits until the queue is empty, and before each commit waits briefly for further calls (gathering.py). The
-entities of a host share one such thread, their `CommitGroup`, which sends the small commits of many entities together
-(entities/host/group_commit.py).
+One commit is in flight at a time, because only the thread that has the *duty* may commit:
+
+    the object               who has the duty                                    where
+    has a single caller      the caller's own thread, if that thread may block   `wait`
+    has concurrent callers   a background thread, until the queue is empty       `_commit_all`, with gathering.py
+    is an entity             one thread for all the host's entities              entities/host/group_commit.py
 
 Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
-of a commit writes anything, that check is the whole commit. For a short time after a successful check, the *lease*, a
-read needs no further check (lease.py).
+of a commit writes anything, that check is the whole commit. For a short time after a successful check, the *read
+lease*, a read needs no further check (lease.py).
 
 A call's *ending* is its result or exception. With write-behind, a call may be answered before its commit. The committer
 then tracks the time of the oldest such answer (`answered_s`), and reports if such calls are lost (`on_loss`).
@@ -65,7 +67,7 @@ class SmallCommit:
 
     checkpoints: list[StateCheckpoint]
     attributes: AttributesUpdate
-    update: RecordsUpdate
+    records: RecordsUpdate
     head: str | None
     """The head's value in the commit. None: the commit only compares."""
     encoded: EncodedCommit
@@ -98,7 +100,16 @@ def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
 
 
 class Committer:
-    """Commits the checkpoints of one object. Thread-safe."""
+    """Commits the checkpoints of one object. Thread-safe.
+
+    A closed committer never opens again. What a failure does:
+
+                                                    the queued checkpoints    is_closed    has_head_changed
+        an outage, with only reads in the queue     are dropped               no           no
+        a dirty check fails (live.py)               are still committed       yes          no
+        a rejection, or any other outage            are dropped               yes          no
+        another process has written the head        are dropped               yes          yes
+    """
 
     def __init__(
         self,
@@ -138,7 +149,7 @@ class Committer:
         """The checkpoints of the commit in flight, and those after them."""
         self._queued_endings: dict[str, RecordedEnding] = {}
         """The latest ending in the queue, by id."""
-        self._is_committing = False
+        self._is_duty_taken = False
         """Whether a thread has the duty to commit the queue. The thread that sets this must call `_hand_over`."""
         self._gathering = Gathering(self._queue, self._lock)
 
@@ -220,13 +231,14 @@ class Committer:
     def add(self, checkpoint: StateCheckpoint, *, skips_owner_check: bool = False) -> None:
         """Puts the checkpoint into the queue, unless its outcome is known already.
 
-        `skips_owner_check`: the call needs no check of the head, as with `kv.stale`. Neither does any call under the
-        lease. If neither this checkpoint nor a queued one has anything to save, the checkpoint then counts as committed
-        at once.
+        A closed committer drops the checkpoint. A read counts as committed at once if only reads are queued before it,
+        and the head needs no check: under the read lease, or with `skips_owner_check`, as for `kv.stale`.
 
-        There is one exception. An entity may load its state without writing the head (`has_taken_head` is False). A
-        delayed commit of the entity's previous host could then still apply, and make the loaded state outdated. So no
-        answer may leave until the head is written, even with `skips_owner_check`."""
+        `skips_owner_check` is ignored until the head is taken. Otherwise this could happen to an entity:
+
+        1. Its previous host sends the commit of `count = 8`, which is delayed.
+        2. This host loads `count = 7`, without writing the head, and answers from that state.
+        3. The delayed commit applies, because the head is unchanged. The loaded state is now outdated."""
         if skips_owner_check and not self.current.has_taken_head:
             # A message's delivery answers nobody.
             skips_owner_check = checkpoint.call is not None and checkpoint.call.is_delivery
@@ -243,17 +255,17 @@ class Committer:
                 self._queued_endings.update(checkpoint.endings)
                 self._gathering.note_arrival()
 
-    def close(self, cause: Exception | None = None, *, with_queue: bool = False) -> None:
+    def close(self, cause: Exception | None = None, *, drops_queue: bool = False) -> None:
         """Accepts no further checkpoint, and reports the loss of any calls that were answered before their commit.
 
-        The queued checkpoints are still committed, unless `with_queue` says that the caller is about to drop them.
+        The queued checkpoints are still committed, unless `drops_queue` says that the caller is about to drop them.
         `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
             self.is_closed = True
             on_close, self._on_close = self._on_close, None
             # Answered calls are lost if a queue with changes is dropped, or if their checkpoint is not queued yet. A
             # dropped queue without changes loses nothing.
-            drops_changes = with_queue and self.has_queued_changes and self._oldest_answer_s() is not None
+            drops_changes = drops_queue and self.has_queued_changes and self._oldest_answer_s() is not None
             has_loss = drops_changes or self.answered_s is not None
             self.answered_s = None
         if has_loss:
@@ -278,9 +290,9 @@ class Committer:
     async def wait(self, waiter: CallWaiter, checkpoint: StateCheckpoint) -> bool:
         """Returns whether the checkpoint is committed. A lone caller's thread makes the commit itself."""
         with self._lock:
-            must_start_commit = bool(self._queue) and not self._is_committing
+            must_start_commit = bool(self._queue) and not self._is_duty_taken
             if must_start_commit:
-                self._is_committing = True
+                self._is_duty_taken = True
         is_lone_caller = self._gathering.expected_count == 1 and self._group is None
         if must_start_commit and is_lone_caller and waiter.may_call_store:
             try:
@@ -302,16 +314,16 @@ class Committer:
     def commit_in_background(self) -> None:
         """Has the queue committed although no call is in `wait`."""
         with self._lock:
-            was_committing = self._is_committing
-            self._is_committing = True
-        if not was_committing:
+            was_duty_taken = self._is_duty_taken
+            self._is_duty_taken = True
+        if not was_duty_taken:
             self._hand_over()
         if self._group is not None:
             self._group.note_call()
 
     def _hand_over(self) -> None:
         """Passes the duty to commit to the background thread, or gives the duty up if the queue is empty."""
-        while self._continue_committing():
+        while self._keep_duty_if_needed():
             try:
                 if self._group is None:
                     self._thread.submit(self._commit_all)
@@ -322,18 +334,18 @@ class Committer:
                 self._fail_all(failure)
 
     def _commit_all(self) -> None:
-        while self._continue_committing():
+        while self._keep_duty_if_needed():
             with self._lock:
                 self._gathering.wait()
             self._commit_next()
 
-    def _continue_committing(self) -> bool:
+    def _keep_duty_if_needed(self) -> bool:
         """Returns whether the queue has a checkpoint. If not, gives up the duty to commit, under the same lock."""
         with self._lock:
-            self._is_committing = bool(self._queue)
-            return self._is_committing
+            self._is_duty_taken = bool(self._queue)
+            return self._is_duty_taken
 
-    def _commit_next(self, sent: SmallCommit | None = None) -> None:
+    def _commit_next(self, group_try: SmallCommit | None = None) -> None:
         """Commits the front of the queue, and decides the outcome of at least the first checkpoint. The possible cases:
 
         - The commit succeeds, perhaps after halving. Its calls answer, and the other checkpoints stay in the queue.
@@ -343,46 +355,46 @@ class Committer:
         - Anything else interrupts the commit, which may have been applied. The queue is dropped.
 
         A call whose checkpoint was dropped without an error runs again on a new object, if it can
-        (calls/instance.py). `sent`: the first try, if a `CommitGroup` has made it without success."""
-        checkpoints = self._front() if sent is None else sent.checkpoints
+        (calls/instance.py). `group_try`: the first try, if a `CommitGroup` has made it without success."""
+        checkpoints = self._front() if group_try is None else group_try.checkpoints
         began_s = time.monotonic()
         try:
-            rejection = self._try_commit(checkpoints, sent)
+            rejection = self._try_commit(checkpoints, group_try)
             while rejection is not None and len(checkpoints) > 1:
                 checkpoints = checkpoints[: len(checkpoints) // 2]
-                sent = None
-                rejection = self._try_commit(checkpoints, sent)
+                group_try = None
+                rejection = self._try_commit(checkpoints, group_try)
             if rejection is not None:
                 checkpoints[0].blame(rejection)
-                self._undo_all(rejection)
+                self._drop_queue(rejection)
                 del rejection  # its traceback holds this frame, and such a cycle would keep the discarded object
             self._gathering.note_duration(time.monotonic() - began_s)
         except HeadChanged as changed:
             self.has_head_changed = True
-            self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
+            self._drop_queue(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
         except (*OUTAGES, UnknownStore) as outage:
             self._fail_all(outage)
         except Exception as failure:  # a bug here: only another load can find out what was applied
             for checkpoint in checkpoints:
                 checkpoint.blame(failure)
-            self._undo_all(failure, in_doubt=checkpoints)
+            self._drop_queue(failure, in_doubt=checkpoints)
         except BaseException:  # Ctrl-C, which leaves the same doubt
-            self._undo_all(None, in_doubt=checkpoints)
+            self._drop_queue(None, in_doubt=checkpoints)
             raise
 
     def _front(self) -> list[StateCheckpoint]:
         with self._lock:
             return list(islice(self._queue, CALLS_AT_ONCE))
 
-    def _try_commit(self, checkpoints: list[StateCheckpoint], sent: SmallCommit | None) -> OperationError | None:
+    def _try_commit(self, checkpoints: list[StateCheckpoint], group_try: SmallCommit | None) -> OperationError | None:
         """Commits the checkpoints and wakes their calls, or returns the store's rejection of something in them."""
-        update = RecordsUpdate()
+        records = RecordsUpdate()
         try:
-            if sent is not None and self._was_applied(sent):
-                self._bundles.apply(sent.attributes)
-                update = sent.update
+            if group_try is not None and self._settle_group_try(group_try):
+                self._bundles.apply(group_try.attributes)
+                records = group_try.records
             elif any(checkpoint.writes for checkpoint in checkpoints):
-                update = self._write(checkpoints)
+                records = self._write(checkpoints)
             else:
                 self.current.compare()
         except OUTAGES as outage:
@@ -392,15 +404,15 @@ class Committer:
             raise
         except OperationError as rejection:
             return rejection
-        open_all(self._note_committed(checkpoints, update))
+        open_all(self._note_committed(checkpoints, records))
         return None
 
-    def _note_committed(self, checkpoints: list[StateCheckpoint], update: RecordsUpdate) -> list[Latch]:
+    def _note_committed(self, checkpoints: list[StateCheckpoint], records: RecordsUpdate) -> list[Latch]:
         """Takes the checkpoints out of the queue. Returns the latches for which their calls wait."""
         with self._lock:
-            self._remembered.apply(update)
-            if update.endings:
-                self._is_store_full = update.is_for_full_store
+            self._remembered.apply(records)
+            if records.endings:
+                self._is_store_full = records.is_for_full_store
             # The callers of this commit will probably call again, so the next commit waits for them too.
             self._gathering.expected_count = min(len(self._queue), CALLS_AT_ONCE)
             if self.current.has_lease:  # the reads that have waited only for this commit need no check of their own
@@ -423,20 +435,20 @@ class Committer:
     def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
         """Writes the checkpoints' changes, outgoing writes and records atomically. Returns what that has done to the
         records."""
-        changes, outgoing, endings = self._contents(checkpoints)
+        changes, outgoing, endings = self._begin_commit(checkpoints)
         delete_state = checkpoints[-1].delete_state
         if delete_state is not None:
             delete_state(outgoing, endings)
             return RecordsUpdate()
         attributes = self._bundles.prepare(changes)
 
-        def write_with(update: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
+        def write_with(records: RecordsUpdate, *, may_overdraw: bool = False) -> RecordsUpdate:
             began_s = time.monotonic()
-            writes = self._writes(attributes, update)
+            writes = self._writes_by_key(attributes, records)
             write_atomically(self.current, self._area, writes, outgoing, may_overdraw=may_overdraw)
             self._bundles.apply(attributes)
-            self._measure(checkpoints, update, began_s)
-            return update
+            self._measure(checkpoints, records, began_s)
+            return records
 
         try:
             return write_with(self._remembered.prepare(endings, time.monotonic()))
@@ -449,10 +461,10 @@ class Committer:
             growth_bytes += outgoing_growth_bytes(self.current.store, outgoing)
             if growth_bytes > 0 and not endings:  # no result to leave out and no overdraft, so a retry would fail too
                 raise
-            update = self._remembered.prepare_for_full_store(endings, time.monotonic())
-            return write_with(update, may_overdraw=growth_bytes <= 0)
+            records = self._remembered.prepare_for_full_store(endings, time.monotonic())
+            return write_with(records, may_overdraw=growth_bytes <= 0)
 
-    def _contents(
+    def _begin_commit(
         self, checkpoints: Sequence[StateCheckpoint]
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
         """Returns the changes by path, the outgoing writes and the endings of a commit that begins now, and notes its
@@ -469,11 +481,11 @@ class Committer:
             endings.update(checkpoint.endings)
         return changes, outgoing, endings
 
-    def _writes(self, attributes: AttributesUpdate, update: RecordsUpdate) -> Changes:
+    def _writes_by_key(self, attributes: AttributesUpdate, records: RecordsUpdate) -> Changes:
         writes = attributes.writes(self.current.keys, self._manifest)
-        return writes | {self._records_prefix + path: value for path, value in update.changes.items()}
+        return writes | {self._records_prefix + path: value for path, value in records.changes.items()}
 
-    def _measure(self, checkpoints: Sequence[StateCheckpoint], update: RecordsUpdate, began_s: float) -> None:
+    def _measure(self, checkpoints: Sequence[StateCheckpoint], records: RecordsUpdate, began_s: float) -> None:
         if not self.current.meter.observers:
             return
         changes: Changes = {}
@@ -482,7 +494,7 @@ class Committer:
         measurement = CommitMeasurement(
             took_s=time.monotonic() - began_s,
             state_bytes=stored_bytes(changes.values()),
-            result_bytes=stored_bytes([ending.data for ending in update.endings.values()]),
+            result_bytes=stored_bytes([ending.data for ending in records.endings.values()]),
             checkpoints=(checkpoints[0].number, checkpoints[-1].number),
             costs=[checkpoint.cost for checkpoint in checkpoints if checkpoint.cost is not None],
             op_id=self.current.last_op_id,
@@ -503,13 +515,13 @@ class Committer:
             if not any(checkpoint.writes for checkpoint in checkpoints):
                 head, encoded = self.current.prepare({}, ())
                 return SmallCommit(checkpoints, AttributesUpdate({}, {}), RecordsUpdate(), head, encoded)
-            changes, outgoing, endings = self._contents(checkpoints)
+            changes, outgoing, endings = self._begin_commit(checkpoints)
             if self._bundles.count_touched(changes) > SMALL_BUNDLES_MAX:  # the other objects would wait for zlib
                 return None
             attributes = self._bundles.prepare(changes)
-            update = self._remembered.prepare(endings, time.monotonic())
-            head, encoded = self.current.prepare(self._writes(attributes, update), outgoing)
-            return SmallCommit(checkpoints, attributes, update, head, encoded)
+            records = self._remembered.prepare(endings, time.monotonic())
+            head, encoded = self.current.prepare(self._writes_by_key(attributes, records), outgoing)
+            return SmallCommit(checkpoints, attributes, records, head, encoded)
         return None
 
     def finish_small(self, small: SmallCommit, versions: Mapping[str, int]) -> list[Latch]:
@@ -519,8 +531,8 @@ class Committer:
                 self.current.note_committed(small.head, versions)
                 self._bundles.apply(small.attributes)
             if not _are_reads(small.checkpoints):
-                self._measure(small.checkpoints, small.update, small.began_s)
-            latches = self._note_committed(small.checkpoints, small.update)
+                self._measure(small.checkpoints, small.records, small.began_s)
+            latches = self._note_committed(small.checkpoints, small.records)
         except Exception as failure:  # a bug here must not end the thread that commits for all objects
             small.failure = failure
             self.commit_alone(small)
@@ -528,34 +540,34 @@ class Committer:
         self._hand_over()
         return latches
 
-    def commit_alone(self, sent: SmallCommit | None = None) -> None:
-        """Makes the next commit in this object's background thread. `sent`: a try that has a `failure`."""
+    def commit_alone(self, group_try: SmallCommit | None = None) -> None:
+        """Makes the next commit in this object's background thread. `group_try`: a try that has a `failure`."""
 
         def commit() -> None:
             try:
-                self._commit_next(sent)
+                self._commit_next(group_try)
             finally:
                 self._hand_over()
 
         try:
             self._thread.submit(commit)
         except RuntimeError as failure:  # the process can start no thread. The next load finds out what was applied
-            self._undo_all(failure, in_doubt=() if sent is None else sent.checkpoints)
+            self._drop_queue(failure, in_doubt=() if group_try is None else group_try.checkpoints)
             self._hand_over()
 
-    def _was_applied(self, sent: SmallCommit) -> bool:
+    def _settle_group_try(self, group_try: SmallCommit) -> bool:
         """Handles the `failure` of a commit that the group has sent. If the commit has written something and its
         outcome is unknown, asks the store, and returns whether the commit was applied. Otherwise raises the failure, as
         `CurrentInstance.write` or `compare` would."""
         # A `BodyEnding` raises the failure without a reference cycle, which would keep the discarded object.
-        ending = BodyEnding(failure=sent.failure)
-        sent.failure = None
+        ending = BodyEnding(failure=group_try.failure)
+        group_try.failure = None
         is_unknown = isinstance(ending.failure, OperationError) and ending.failure.outcome == "unknown"
-        if sent.head is None or not is_unknown or _are_reads(sent.checkpoints):
+        if group_try.head is None or not is_unknown or _are_reads(group_try.checkpoints):
             ending.unwrap()  # raises
-        is_applied = self.current.settle_unknown_commit(str(sent.head))
+        is_applied = self.current.settle_unknown_commit(str(group_try.head))
         if is_applied:
-            self._measure(sent.checkpoints, sent.update, sent.began_s)
+            self._measure(group_try.checkpoints, group_try.records, group_try.began_s)
         return is_applied
 
     # -- failures -----------------------------------------------------------------------------------------------------
@@ -574,14 +586,14 @@ class Committer:
         if only_reads:
             _wake(checkpoints)
         else:
-            self._undo_all(failure)
+            self._drop_queue(failure)
 
-    def _undo_all(self, cause: Exception | None, in_doubt: Collection[StateCheckpoint] = ()) -> None:
+    def _drop_queue(self, cause: Exception | None, in_doubt: Collection[StateCheckpoint] = ()) -> None:
         """Closes the committer, and drops all queued checkpoints. `in_doubt`: those that may have been committed."""
         for checkpoint in in_doubt:
             for author in checkpoint.authors:
                 author.note_in_doubt()
-        self.close(cause, with_queue=True)
+        self.close(cause, drops_queue=True)
         with self._lock:
             checkpoints = list(self._queue)
             self._queue.clear()

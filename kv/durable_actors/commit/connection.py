@@ -1,7 +1,7 @@
 """Holds the clients through which a durable object reaches its store.
 
 A durable actor has a `StoreConnection` of its own, and sends each request separately. All entities of a host share one
-`SharedConnection` (entities/host/shared_parts.py), which batches their commits and their reads.
+`SharedConnection` (entities/host/shared_services.py), which batches their commits and their reads.
 `Dependencies.connect` chooses between the two (start/dependencies.py).
 """
 

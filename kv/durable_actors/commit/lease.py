@@ -1,7 +1,10 @@
-"""The times that let a durable actor answer a call that changes nothing without asking the store.
+"""Times the *read lease*, during which a durable actor answers a call that changes nothing without asking the store.
+
+This lease is only a deadline in the memory of a process. It is not one of the store's leases, which hold keys and
+locks.
 
 A successor can take the *head*, the key that names the one process which may write the state (owner.py), without
-reaching the old process. So the old process trusts its memory only for a short *lease*, and the successor waits longer:
+reaching the old process. So the old process trusts its memory only for a short lease, and the successor waits longer:
 
     0 ms     A sends a commit or a comparison, which finds the head unchanged. A's lease counts from here.
     5 ms     B takes the head. The store applies this write after A's request, so B's wait begins later.

@@ -1,11 +1,15 @@
 """Holds the object on which a durable class's methods run, and tracks which call has changed that object.
 
-Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first runs a *dirty check*:
-it pickles the attributes, and compares the bytes with those of the last dirty check. A is noted as the *author* of the
-changes. When B ends, `end_call` runs another dirty check, and hands a *checkpoint* to the committer: all changes since
-the last checkpoint, with a *record* of each author. B's record holds B's result. A is still open, so A's record is
-*partial*: it says only that A has changed something. So no commit holds a change without the record that keeps its call
-from running twice.
+Suppose that call A changes `self.x` and awaits. Call B then changes `self.y`, and ends:
+
+    event            method           what is added to the next checkpoint (`unsent`)
+    A begins         `before_step`    nothing
+    B begins         `before_step`    the new `x`, with A as its *author*, and a *partial* record of A
+    B ends           `end_call`       the new `y`, with B as its author, and a record of B's result
+
+In the last two rows, a *dirty check* finds the change: it pickles the attributes, and compares the bytes with those of
+the last dirty check. `end_call` then hands the checkpoint to the committer. A's partial record says only that A has
+changed something. So no commit holds a change without the record that keeps its call from running twice.
 
 A *step* is the code between two suspensions of a call, and runs under the actor's mutex (scheduling/scheduler.py). Two
 kinds of code need more than the rule above:
@@ -122,8 +126,10 @@ class LiveObject:
         self.kept_alive: list[Any] = []
         """Objects that `__init__` has created, and that the load has replaced by saved ones. They are kept here because
         freeing them would do harm, such as killing a named child actor or deleting a temporary folder."""
+
+        # The next checkpoint, and the calls that contribute to it.
         self.unsent = StateCheckpoint()
-        """Collects the changes, records and queue items for the next checkpoint."""
+        """Collects the changes, records and outgoing writes for the next checkpoint."""
         self.running: Final[set[ActorCall]] = set()
         """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
@@ -138,24 +144,29 @@ class LiveObject:
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
+
+        # The authors of whatever the next dirty check finds (`_authors`).
         self._author: ActorCall | None = None
         """The call whose steps have run since the last dirty check."""
-        self._in_threads: list[ActorCall] = []
-        """The calls for which a method is running in a thread, without the mutex."""
+        self._unscheduled: set[ActorCall] = set()
+        """The calls for which code has run without the mutex since the last dirty check."""
+
+        # The threads that use the object now (`unscheduled`).
         self._threads = ActorThreads(self.actor)
         """The threads of the process that refer to the object."""
+        self._calls_in_threads: list[ActorCall] = []
+        """The calls for which a method is running in a thread. Each dirty check puts them into `_unscheduled` again."""
         self._possible_callers: dict[int, list[ActorCall]] = {}
         """By thread id, while a method runs in a thread that does not know its call: the calls that were open when the
         method began. Any of them may have started the method."""
+        self._likely_starters: dict[int, ActorCall] = {}
+        """For the same threads: the `_last_call` when the method began. Only a warning uses this guess (`starters`)."""
         self._last_call = self.constructor
         """The call whose step has begun most recently."""
-        self._pool_starters: dict[int, ActorCall] = {}
-        """For each thread in `_possible_callers`: the value of `_last_call` when the method began. That call has most
-        likely started the method. Only `starters` uses this guess, for a warning."""
-        self._unscheduled: set[ActorCall] = set()
-        """The calls for which code has run without the mutex since the last dirty check."""
+
+        # The timer that saves background work (`_autosave`).
         self._is_autosave_scheduled = False
-        self._is_poll_due = False
+        self._must_poll_all_references = False
         """Whether the next dirty check asks Ray about every unfinished `ObjectRef` of the state, and not only about
         those that it pickles."""
         _BY_ID[id(self.actor)] = self
@@ -182,8 +193,8 @@ class LiveObject:
         self._author = None
         self.constructor.close()
         self._unscheduled = set()
-        self._release_references()
-        if self._threads.poll() or self._in_threads or self.scheduler.has_tasks:
+        self._end_check_of_references()
+        if self._threads.poll() or self._calls_in_threads or self.scheduler.has_tasks:
             self.note_unscheduled()
 
     def discard(self) -> None:
@@ -222,7 +233,7 @@ class LiveObject:
         if self.running or self.committer.is_busy:
             return False
         has_unsaved_work = self._is_autosave_scheduled or self.unsent.writes or self.scheduler.has_tasks
-        has_thread = self._in_threads or any(thread.is_alive() for thread in self._threads.running)
+        has_thread = self._calls_in_threads or any(thread.is_alive() for thread in self._threads.running)
         return self.is_discarded or not (has_unsaved_work or has_thread or self.codec.references.pending)
 
     @property
@@ -242,13 +253,13 @@ class LiveObject:
 
     def has_threads(self) -> bool:
         """Whether a thread uses the object now, or has ever entered a `kv.atomic` block on it."""
-        return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
+        return bool(self._calls_in_threads or self._threads.running) or self.has_blocks_in_threads
 
     def starters(self) -> set[ActorCall]:
         """Returns the calls that have started the tasks and threads which use the object now, so that calls/watchdog.py
         can warn of work that nothing would restart. Any thread may ask."""
         known = {thread.ident for thread in self._threads.running}
-        pooled = [call for thread, call in self._pool_starters.copy().items() if thread not in known]
+        pooled = [call for thread, call in self._likely_starters.copy().items() if thread not in known]
         return {*self.scheduler.task_starters(), *self._threads.starters(), *pooled}
 
     def has_held_lock(self) -> bool:
@@ -287,10 +298,10 @@ class LiveObject:
         guesses_callers = is_thread and not self.scheduler.has_scope and thread_id not in self._possible_callers
         if guesses_callers:
             self._possible_callers[thread_id] = self.scheduler.open_calls()
-            self._pool_starters[thread_id] = self._last_call
+            self._likely_starters[thread_id] = self._last_call
             calls += self._possible_callers[thread_id]
         if is_thread:
-            self._in_threads += calls
+            self._calls_in_threads += calls
         self._unscheduled.update(calls)
         self._schedule_autosave()
         try:
@@ -299,10 +310,10 @@ class LiveObject:
             self._unscheduled.update(calls)
             if is_thread:
                 for call in calls:
-                    self._in_threads.remove(call)
+                    self._calls_in_threads.remove(call)
             if guesses_callers:
                 del self._possible_callers[thread_id]
-                del self._pool_starters[thread_id]
+                del self._likely_starters[thread_id]
             self._schedule_autosave()
 
     def find_changes(self, waiting: ActorCall) -> bool:
@@ -323,9 +334,9 @@ class LiveObject:
         # Start the set for the next dirty check before pickling. A thread that still runs may change `self.x` just
         # after `self.x` was pickled, so the thread's call is an author in both dirty checks.
         unscheduled_so_far, self._unscheduled = self._unscheduled, set()
-        self._unscheduled.update(self._in_threads)
+        self._unscheduled.update(self._calls_in_threads)
         authors = self._authors(unscheduled_so_far)
-        had_threads = bool(self._in_threads)
+        had_threads = bool(self._calls_in_threads)
         if self._threads.poll(self._author):
             had_threads = True
             if self._threads.running:
@@ -344,9 +355,9 @@ class LiveObject:
             for author in authors | self._authors():
                 self._note_change(author)
             # If no call has run, the change must be a thread's, made outside `kv.atomic`.
-            if had_threads and not self._has_call_run() and not self._only_signals(changes):
+            if had_threads and not self._has_call_run() and not self._changes_only_signals(changes):
                 self._warn_of_threads()
-        if self.codec.references.met or self._is_poll_due:
+        if self.codec.references.met or self._must_poll_all_references:
             self._save_ready_references()
         return bool(changes)
 
@@ -381,8 +392,8 @@ class LiveObject:
         Suppose that `self.ref` becomes ready while call A merely waits. If the first dirty check saved the value, A
         would be its author and get a partial record, so A's retry after a crash would raise `Interrupted`. The second
         dirty check attributes the value to background work instead."""
-        everywhere = self._is_poll_due
-        self._is_poll_due = False
+        everywhere = self._must_poll_all_references
+        self._must_poll_all_references = False
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._tracker.tables():
                 entries.note_ready_references()
@@ -393,16 +404,16 @@ class LiveObject:
                 for author in (self.scheduler.background, *self._unscheduled.copy()):
                     if author.is_open:
                         self._note_change(author)
-        self._release_references()
+        self._end_check_of_references()
 
-    def _release_references(self) -> None:
+    def _end_check_of_references(self) -> None:
         """Tells the codec that the dirty check is over. Sets the timer if an `ObjectRef` of the state is not ready yet,
         or if background work has unsaved changes."""
         self.codec.references.end_dirty_check()
         if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
             self._schedule_autosave()
 
-    def _only_signals(self, changes: Changes) -> bool:
+    def _changes_only_signals(self, changes: Changes) -> bool:
         """Whether only the queues and events of threads have changed. That deserves no warning: a thread has to use
         them outside `kv.atomic`, because it could not wait for them inside."""
         attributes = all_attributes(self.actor)
@@ -579,7 +590,7 @@ class LiveObject:
         try:
             with self.scheduler.as_holder():
                 self.queue_deferred()
-                self._is_poll_due = True
+                self._must_poll_all_references = True
                 self.find_changes(timer)
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors

@@ -1,7 +1,7 @@
 """Lets a deletion, a copy or a clean-up replace a state whose actor may be answering reads under its lease (lease.py).
 
 For example, `kv.delete_durable` removes a state while the actor's process (its *instance*) is running. The instance
-must not answer a read from the old state afterwards. But during its *lease*, a short time after each check of the
+must not answer a read from the old state afterwards. But during its *read lease*, a short time after each check of the
 store, the instance answers reads from memory. So the process that deletes (the *writer*, an `OutsideWriter`) stops the
 instance for a moment, without ending it:
 
@@ -89,7 +89,7 @@ class HeadReader:
 class OutsideWriter:
     """One attempt to change a state from outside its actor. Raises one of `INTERFERENCE`, and the store's errors.
 
-    Every commit requires that the keys in `versions` are as this writer has last read or written them."""
+    Every commit requires that the keys in `required_versions` are as this writer has last read or written them."""
 
     def __init__(self, store: Client, key: str, *, waits_for_mark: bool = True) -> None:
         """Changes nothing. `waits_for_mark`: False if this writer may overwrite another writer's mark at once."""
@@ -102,7 +102,7 @@ class OutsideWriter:
         timeout_s = timeout_of(store)
         abandoned_s = min(ABANDONED_S, timeout_s / 2) if waits_for_mark else 0
         self.head, self.manifest = HeadReader(store, key, abandoned_s).read(timeout_s)
-        self.versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
+        self.required_versions = {self.keys.manifest: 0 if self.manifest is None else self.manifest.version}
         """The version that each of these keys must have at the next commit; 0: the key must be missing."""
         # A busy instance changes the head with each commit, so the head is not compared. Each start and each mark
         # rewrites the manifest, so while that is unchanged, the head names the same instance. There are two exceptions:
@@ -110,8 +110,8 @@ class OutsideWriter:
         # - An entity may take the head without rewriting the manifest. An entity has no lease, so it only matters that
         #   this writer's head differs from all that an instance writes, and not which instance the head names.
         if self.manifest is None:
-            self.versions[self.keys.head] = 0 if self.head is None else self.head.version
-        self.mark_change: dict[str, Any] = {}
+            self.required_versions[self.keys.head] = 0 if self.head is None else self.head.version
+        self.mark_renewal: dict[str, Any] = {}
         """The write of the marked head, once `mark` has made it. A slow writer adds this write to each of its commits.
         That gives the mark a new version, so other processes do not take the mark for abandoned."""
         self._lease_end_s = 0.0
@@ -127,8 +127,8 @@ class OutsideWriter:
             add_changes(transaction, mark)
             if self.manifest is not None:  # a new version makes a concurrent start or writer fail
                 add_changes(transaction, {self.keys.manifest: self.manifest.value})
-        self.versions[self.keys.head] = transaction.versions[self.keys.head]
-        self.mark_change = mark
+        self.required_versions[self.keys.head] = transaction.versions[self.keys.head]
+        self.mark_renewal = mark
         self._lease_end_s = self._timing.now_s() + self._timing.wait_s
 
     def commit(self, changes: Mapping[str, Any]) -> dict[str, int]:
@@ -142,6 +142,8 @@ class OutsideWriter:
         """Like `commit`, for changes that depend on reads."""
         self._timing.sleep_until(self._lease_end_s)
         with self._store.transaction() as transaction:
-            add_conditions(transaction, self.versions)
+            add_conditions(transaction, self.required_versions)
             yield transaction
-        self.versions |= {key: version for key, version in transaction.versions.items() if key in self.versions}
+        self.required_versions |= {
+            key: version for key, version in transaction.versions.items() if key in self.required_versions
+        }

@@ -26,12 +26,13 @@ be a deletion, a copy or a restore. Then A would take the head again (`take`).
 
 So a new instance replaces the running one, but a running instance never replaces a later one.
 
-An entity may read its state first, and take the head with its first commit (`assume`). That commit requires the version
-that the read has found, so it applies only if the state is still the one that was read. It leaves the manifest alone.
+An entity may read its state first, and take the head with its first commit (`defer_taking`). That commit requires the
+version that the read has found, so it applies only if the state is still the one that was read. It leaves the manifest
+alone.
 
-Each request that finds the head unchanged gives the instance a short *lease*, during which the instance answers reads
-without asking the store. So after taking the head, an instance changes nothing until the previous holder's lease has
-ended (lease.py).
+Each request that finds the head unchanged gives the instance a short *read lease*, during which the instance answers
+reads without asking the store. So after taking the head, an instance changes nothing until the previous holder's lease
+has ended (lease.py).
 
 If a commit gets no answer, the head also shows whether that commit was applied (`settle_unknown_commit`).
 
@@ -99,7 +100,16 @@ def _has_no_unsaved_answers() -> bool:
 
 
 class CurrentInstance:
-    """This process's connection to the store, and what the process has last written to the head."""
+    """This process's connection to the store, and what the process has last written to the head.
+
+    The instance's states, with the field that shows each:
+
+        new                  `_last_sent.began` is 0. The instance may replace any other one.
+        failed to take       As new, but `_first_attempt_version` is set. It may replace only earlier instances.
+        taking is deferred   As new, but `_last_applied` is the head that an entity has read (`defer_taking`).
+        has taken the head   `_last_sent.began` is set, and `_last_applied` is the instance's own write.
+        replaced             `_replaced_message` is set. Every further load raises `ActorReplaced`.
+    """
 
     def __init__(
         self,
@@ -135,7 +145,7 @@ class CurrentInstance:
         self._last_sent = ActorHead(self.instance_id, actor_id, began=0, serial=0)
         """The head that this instance has sent last, applied or not. Its `began` is 0 until `take` first succeeds."""
         self._last_applied = Versioned("", 0)
-        """The head's value and version after the last write of this instance that is known to be applied."""
+        """The value and version that the head must still have at this instance's next commit."""
         self.last_op_id: str | None = None
         """In a recorded run, the id of the client's operation that carried the changes of the last `write`."""
         self.has_gone_back = False
@@ -248,13 +258,15 @@ class CurrentInstance:
         manifest at version 11, and B's write is delayed. C takes the head, which moves the manifest to version 21. B's
         write then fails instead of replacing C.
 
-        Whether the write also compares the head's version depends on the case:
+        Whether a durable actor's write also compares the head's version depends on the case:
 
-        - This instance has held the head before: yes, so that it cannot replace an instance that has started since
-          `require_latest`.
-        - It has not, and a state is stored: no. A busy predecessor changes the head with each commit, so the write
-          might never succeed.
-        - It has not, and no state is stored: yes. Without a state, no predecessor can be busy with calls."""
+            held the head before   a state is stored   compares
+            yes                    either              yes, or it could replace an instance that has started since
+                                                       `require_latest`
+            no                     yes                 no: a busy predecessor changes the head with each commit, so
+                                                       the write might never succeed
+            no                     no                  yes: without a state, no predecessor can be busy with calls
+        """
         if manifest is None and head_version is None:
             head_version = _version(self.store.get_versioned(self.keys.head))
         versions = {self.keys.manifest: _version(manifest)}
@@ -282,7 +294,7 @@ class CurrentInstance:
         if manifest is not None or head_version:  # else no head existed, so all leases have ended (outside.py)
             self._earlier_leases_end_s = self._timing.now_s() + self._timing.wait_s
 
-    def assume(self, head: Versioned[Any]) -> None:
+    def defer_taking(self, head: Versioned[Any]) -> None:
         """Replaces `take` for an entity that has read its state and this `head` at one moment (`Loader.load_at_once`).
         Writes nothing: the next commit requires this head's version, and so takes the head.
 
@@ -331,8 +343,8 @@ class CurrentInstance:
         """Reads the head, and raises `HeadChanged` unless it is this instance's last write. Raises the errors of a
         read.
 
-        If the head is not taken yet (`assume`), writes the head instead. That write changes no state, so an unknown
-        outcome is raised, and need not be settled."""
+        If the head is not taken yet (`defer_taking`), writes the head instead. That write changes no state, so an
+        unknown outcome is raised, and need not be settled."""
         if not self.has_taken_head:
             self._commit_if(self._if_head_unchanged(), self._next_head(), {})
             return

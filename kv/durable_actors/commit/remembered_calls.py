@@ -4,13 +4,15 @@ For example, the actor commits `add(1)` and crashes before it answers. Ray repea
 returns the call's *ending*: its result or exception. A call that was still open at a commit has a *partial* ending.
 `prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has succeeded.
 
-A call is remembered in up to three places, all under one key prefix, the records' *subtree* (layout.py):
+A call is remembered in up to four places, all in the records' *subtree* (layout.py):
 
-- A *record* is a key with the endings of calls that were committed together, in the same commit as their changes. A
-  result above 256 bytes has separate keys, so that it can be dropped before its record (`keep_bytes`).
-- If the store is too full for a record, only the hash of the call's id is kept, in the *reserve*. That key is
-  first written then, and holds the last `RESERVE_CALLS` hashes.
-- A call whose result Ray may have to rebuild days later also leaves its hash in `LargeCalls` (large_calls.py).
+    place                         holds                     used for                           bounded by
+    a *record* (records.py)       the id and the ending     the usual case                     `keep_calls`
+    separate keys                 the result                a result above 256 bytes           `keep_bytes`
+    the *reserve*, a single key   the hash of the id        a store too full for a record      `RESERVE_CALLS`
+    large_calls.py                the hash of the id        a result that Ray may rebuild      `keep_large_calls`
+
+A record is written in the same commit as its calls' changes.
 
 Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
 `keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
@@ -20,8 +22,9 @@ task id. A call of a `kv.once` method (a *`once` call*) takes its id from its ar
 it too. Only the ending of such a call has a `once_fingerprint`.
 
 Time here is the actor's *age*: the sum of the times for which the actor's processes (*instances*) have run. An earlier
-instance counts up to the last record that it has committed. So no wall clocks are compared, and time in which the actor
-was down does not count. The `keep_` names are arguments of `@kv.durable` (settings.py).
+instance counts up to its last record. Suppose that the first instance commits a record after 50 s, crashes after 70 s,
+and is restarted a day later. The second instance begins at the age of 50 s. So no wall clocks are compared, and time in
+which the actor was down does not count. The `keep_` names are arguments of `@kv.durable` (settings.py).
 """
 
 from __future__ import annotations
@@ -69,8 +72,9 @@ class RecordsUpdate:
     endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
     """The endings that the commit was asked to record, by the call's id."""
     added: list[CallsRecord] = field(default_factory=list)
-    expired: list[CallsRecord] = field(default_factory=list)
-    dropped: list[RecordedEnding] = field(default_factory=list)
+    forgotten: list[CallsRecord] = field(default_factory=list)
+    """The old records that the commit removes."""
+    dropped_results: list[RecordedEnding] = field(default_factory=list)
     """The endings whose separately stored results the commit removes."""
     reserve: dict[bytes, RecordedEnding] | None = None
     """The new content of the reserve, if the endings go there instead of into records."""
@@ -80,7 +84,7 @@ class RecordsUpdate:
     """The part of `changes` that `LargeCalls` has prepared."""
 
 
-class _Records:
+class _RecordQueue:
     """Records, oldest first, each with the age until which it is kept."""
 
     def __init__(self) -> None:
@@ -102,7 +106,9 @@ class _Records:
 
     def surplus(self, age_ms: int, keep_calls: int, calls_max: float = math.inf) -> Iterator[CallsRecord]:
         """Yields the records that may be removed, oldest first. A record may go if its time is over, and the later
-        records hold at least `keep_calls` calls. If they hold at least `calls_max` calls, its time need not be over."""
+        records hold at least `keep_calls` calls. If they hold at least `calls_max` calls, its time need not be over.
+
+        For example, three old records hold 4 calls each. With `keep_calls` 6, only the first record may go."""
         call_count = self.call_count
         for record, until_ms in self._records:
             call_count -= len(record.endings)
@@ -112,7 +118,7 @@ class _Records:
             yield record
 
 
-class Series:
+class _Series:
     """The records of one kind of call: either the `kv.once` calls, or all others. Each series keeps its own last
     `keep_calls` calls, loaded and new ones together.
 
@@ -122,14 +128,14 @@ class Series:
     def __init__(self, *, calls_max: float) -> None:
         """`calls_max`: beyond so many calls, this instance's records are removed even before their time is over."""
         self._calls_max = calls_max
-        self.found = _Records()
+        self.loaded = _RecordQueue()
         """The records that this instance has loaded. Ray's repeats of their calls may still be on their way."""
-        self.own = _Records()
+        self.new = _RecordQueue()
         """The records that this instance has committed since the load."""
 
     def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
-        yield from self.found.surplus(age_ms, keep_calls - self.own.call_count)
-        yield from self.own.surplus(age_ms, keep_calls, self._calls_max)
+        yield from self.loaded.surplus(age_ms, keep_calls - self.new.call_count)
+        yield from self.new.surplus(age_ms, keep_calls, self._calls_max)
 
 
 class RememberedCalls:
@@ -165,7 +171,7 @@ class RememberedCalls:
             self._last_number = newest.number
             # The added 1 gives each instance a `start_ms` of its own, by which `_queue_of` recognises its records.
             self._start_ms = newest.age_ms + 1 + int(1000 * inactive_s)
-        self._loaded_s = now_s
+        self._monotonic_at_load_s = now_s
         self._endings: dict[str, RecordedEnding] = {}
         """The latest ending in the records, by the call's id."""
         self._separate_results: dict[RecordedEnding, int] = {}
@@ -177,13 +183,13 @@ class RememberedCalls:
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
         self._inline_bytes = inline_result_bytes()
-        self._pending_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
+        self._unwritten_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
         The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
         hashes count."""
         calls_max = self._KEEP_FACTOR * settings.keep_calls
-        self._once_series = Series(calls_max=calls_max)
-        self._task_series = Series(calls_max=calls_max)
+        self._once_series = _Series(calls_max=calls_max)
+        self._task_series = _Series(calls_max=calls_max)
         """The calls that are identified by Ray's task id. They can be very many: a generator's call has a record even
         if it only reads, and with write-behind every read has one. In a single series, those records would push out the
         records of the `once` calls."""
@@ -200,7 +206,7 @@ class RememberedCalls:
         next_start_ms = dict(pairwise(starts_ms))
         for record in found:
             self._keep(record, next_start_ms[record.start_ms] + 1000 * self._settings.keep_after_start_s)
-            self._remember(record)
+            self._index_endings(record)
 
     def _find_repairs(self, stored: Mapping[str, Any]) -> Changes:
         used_paths: set[str] = set()
@@ -250,38 +256,38 @@ class RememberedCalls:
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the update that records these endings, and keeps the records within their bounds."""
         age_ms = self._age_ms(now_s)
-        update = RecordsUpdate(endings=endings, expired=self._expired_records(age_ms, len(endings)))
+        update = RecordsUpdate(endings=endings, forgotten=self._records_to_forget(age_ms, len(endings)))
         # A call that is still open must stay remembered, so a copy of its partial ending moves into a new record.
         still_open = {}
-        for record in update.expired:
+        for record in update.forgotten:
             update.changes[record.name] = MISSING
             for call_id, ending in record.endings.items():
                 if ending.paths:
-                    update.dropped.append(ending)
+                    update.dropped_results.append(ending)
                 if call_id in self._open_endings:
                     still_open[call_id] = replace(self._open_endings[call_id])
         free_bytes = self._settings.keep_bytes
-        for batch in self._batches({**still_open, **endings}):
+        for batch in self._group_into_records({**still_open, **endings}):
             record = CallsRecord(self._last_number + 1 + len(update.added), age_ms, self._start_ms, batch)
             free_bytes = self._store_results_separately(record, free_bytes, update.changes)
             update.changes[record.name] = record.encode()
             update.added.append(record)
         self._drop_results(update, free_bytes)
         if endings:
-            hashes = [*self._pending_large_hashes, *self._hashes_of_large(endings)]
+            hashes = [*self._unwritten_large_hashes, *self._hashes_of_large(endings)]
             if hashes:
                 update.large_calls = self._large_calls.prepare(hashes)
                 update.changes |= update.large_calls
         return update
 
-    def _expired_records(self, age_ms: int, new_call_count: int) -> list[CallsRecord]:
+    def _records_to_forget(self, age_ms: int, new_call_count: int) -> list[CallsRecord]:
         """Returns the old records that a commit of so many calls removes."""
         keep_calls = self._settings.keep_calls
         surplus = chain(self._once_series.surplus(age_ms, keep_calls), self._task_series.surplus(age_ms, keep_calls))
         new_record_count = 1 + new_call_count // RECORD_CALLS_MAX
         return list(islice(surplus, FORGOTTEN_AT_ONCE * new_record_count))
 
-    def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
+    def _group_into_records(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
         """Yields the endings of each new record. A record belongs to one series, so the `once` calls are taken out of
         `endings`, and come first."""
         groups = [endings]
@@ -294,11 +300,11 @@ class RememberedCalls:
             while batch := dict(islice(pending, RECORD_CALLS_MAX)):
                 yield batch
 
-    def _queue_of(self, record: CallsRecord) -> _Records:
+    def _queue_of(self, record: CallsRecord) -> _RecordQueue:
         """Returns the list in which this record is kept. A record of release 2.0.0 may mix both kinds of call."""
         has_once_call = any(ending.once_fingerprint is not None for ending in record.endings.values())
         series = self._once_series if has_once_call else self._task_series
-        return series.own if record.start_ms == self._start_ms else series.found
+        return series.new if record.start_ms == self._start_ms else series.loaded
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
         """Returns the hashes of the calls whose results may be in Ray's object store. That includes generators, and
@@ -332,8 +338,8 @@ class RememberedCalls:
 
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
         """Drops the oldest results until the others fit into `free_bytes`."""
-        size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped)
-        already_dropped = set(update.dropped)
+        size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped_results)
+        already_dropped = set(update.dropped_results)
         candidates = iter(self._separate_results)
         if size_bytes > free_bytes and self._DROPS_ONCE_RESULTS_LAST:
             candidates = iter(sorted(candidates, key=lambda ending: ending.once_fingerprint is not None))
@@ -341,9 +347,9 @@ class RememberedCalls:
             if size_bytes <= free_bytes:
                 break
             if ending not in already_dropped:
-                update.dropped.append(ending)
+                update.dropped_results.append(ending)
                 size_bytes -= self._separate_results[ending]
-        for ending in update.dropped:
+        for ending in update.dropped_results:
             for path in ending.paths:
                 update.changes[path] = MISSING
 
@@ -372,11 +378,11 @@ class RememberedCalls:
 
     def apply(self, update: RecordsUpdate) -> None:
         """Updates the memory, after the result of `prepare` or `prepare_for_full_store` has been committed."""
-        for ending in update.dropped:
+        for ending in update.dropped_results:
             self._separate_bytes -= self._separate_results.pop(ending)
             ending.data = None
             ending.paths = ()
-        for record in update.expired:
+        for record in update.forgotten:
             self._queue_of(record).drop_oldest()
             for call_id, ending in record.endings.items():
                 if self._endings.get(call_id) is ending:
@@ -384,13 +390,13 @@ class RememberedCalls:
         for record in update.added:
             self._last_number = record.number
             self._keep(record, record.age_ms + 1000 * self._KEEP_S_MIN)
-            self._remember(record)
+            self._index_endings(record)
         if update.reserve is not None:
             self._reserve = update.reserve
-            self._pending_large_hashes += self._hashes_of_large(update.endings)
+            self._unwritten_large_hashes += self._hashes_of_large(update.endings)
         elif update.endings:
             self._large_calls.apply(update.large_calls)
-            self._pending_large_hashes.clear()
+            self._unwritten_large_hashes.clear()
         for call_id, ending in update.endings.items():
             if ending.kind == "partial":
                 self._open_endings[call_id] = ending
@@ -404,7 +410,7 @@ class RememberedCalls:
         """Keeps the record at least until that age."""
         self._queue_of(record).append(record, until_ms)
 
-    def _remember(self, record: CallsRecord) -> None:
+    def _index_endings(self, record: CallsRecord) -> None:
         for call_id, ending in record.endings.items():
             self._endings[call_id] = ending
             if ending.paths and ending not in self._separate_results:  # a subclass may rewrite a record
@@ -412,4 +418,4 @@ class RememberedCalls:
                 self._separate_bytes += self._separate_results[ending]
 
     def _age_ms(self, now_s: float) -> int:
-        return self._start_ms + int(1000 * (now_s - self._loaded_s))
+        return self._start_ms + int(1000 * (now_s - self._monotonic_at_load_s))

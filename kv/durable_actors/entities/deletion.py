@@ -15,8 +15,9 @@ The ids are complete only if no call commits between their reading and that comm
 The first row is `sessions.delete("ann")`, which must succeed however busy Ann is. The second row is `prune`, or a
 `delete` with `unchanged_s`. In the third row, Ann's own method calls `delete`.
 
-A *page* is one key with up to `IDS_AT_ONCE` hashes. Full pages are written before the deleting commit. That is harmless
-if the deletion then fails, because a retry looks for its record first, and at the pages only if there is none.
+A *tombstone* is one key with up to `IDS_AT_ONCE` hashes. Full tombstones are written before the deleting commit. That
+is harmless if the deletion then fails, because a retry looks for its record first, and at the tombstones only if there
+is none.
 
 A deletion from outside never loads the entity, so it also works if the entity cannot load, or kills its host.
 """
@@ -53,8 +54,11 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
     """Does to the store what `Entities.delete` describes. Returns the store's version at the deletion, or 0 if there
     was no state, or the state was kept.
 
-    `unchanged_s`: with None, the entity is deleted in any case. With a number, the entity is kept if it has changed
-    within that many seconds, or has a message of another sender."""
+        `unchanged_s`    the entity is kept
+        None             never
+        0                if it has a message of another sender, or another process writes its head key meanwhile
+        60               in those cases, and if it has changed within the last 60 s
+    """
     keys = ActorKeys(key)
     if_unused = unchanged_s is not None
     checked_head = None
@@ -70,7 +74,7 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
                 if unchanged_s is None:
                     writer.mark()
                 elif unchanged_s:  # the commit requires the very head key whose age was checked. 0 checks no age
-                    writer.versions[keys.head] = 0 if checked_head is None else checked_head.version
+                    writer.required_versions[keys.head] = 0 if checked_head is None else checked_head.version
                 removed = _commit(reader, writer, removal, if_unused=if_unused)
                 removal.finish(removed)
                 return removed[keys.manifest]
@@ -80,25 +84,29 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
 
 
 def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_unused: bool) -> dict[str, int]:
-    """Writes the pages, and then the commit that deletes the state. Returns that commit's version for each key, which
-    is 0 for a key that did not exist. Raises `Conflict`."""
+    """Writes the tombstones, and then the commit that deletes the state. Returns that commit's version for each key,
+    which is 0 for a key that did not exist. Raises `Conflict`."""
 
     def send(changes: Changes) -> dict[str, int]:
         # A sender does not write its target's head key, so the commit itself has to look for messages.
         if_empty = [writer.keys.others_messages] if if_unused else []
-        committed = EncodedCommit.of(store, writer.versions, changes).send(store, may_overdraw=True, if_empty=if_empty)
+        commit = EncodedCommit.of(store, writer.required_versions, changes)
+        committed = commit.send(store, may_overdraw=True, if_empty=if_empty)
         if not committed.held:
             raise Conflict("the entity has changed during its deletion: delete again", outcome="not_done")
-        writer.versions |= {key: version for key, version in committed.versions.items() if key in writer.versions}
+        writer.required_versions |= {
+            key: version for key, version in committed.versions.items() if key in writer.required_versions
+        }
         return committed.versions
 
-    writer.versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
+    writer.required_versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
     manifest = None if writer.manifest is None else writer.manifest.value
     ids = _recorded_ids(store, writer.keys, manifest)
-    # Each page rewrites the mark. An activation overwrites a mark that stays unchanged, assuming that its writer died.
-    remaining_ids = _write_pages(ids, writer.keys, lambda page: send(page | writer.mark_change))
-    last_page = _page_of(remaining_ids, writer.keys) if remaining_ids else {}
-    return send(removal.first | last_page)
+    # Each tombstone's commit renews the mark. An activation overwrites a mark that stays unchanged, assuming that its
+    # writer has died.
+    remaining_ids = _write_tombstones(ids, writer.keys, lambda tombstone: send(tombstone | writer.mark_renewal))
+    last_tombstone = _tombstone_of(remaining_ids, writer.keys) if remaining_ids else {}
+    return send(removal.first_commit | last_tombstone)
 
 
 def delete_from_within(
@@ -114,8 +122,8 @@ def delete_from_within(
     removal = StateRemoval(store, current.key, keeps_received=True)
     manifest = store.get(keys.manifest, consistency="linearizable")
     ids = chain(_recorded_ids(store, keys, manifest), _task_ids(endings))
-    remaining_ids = _write_pages(ids, keys, lambda page: current.write(page, may_overdraw=True))
-    last_page = _page_of(remaining_ids, keys)
+    remaining_ids = _write_tombstones(ids, keys, lambda tombstone: current.write(tombstone, may_overdraw=True))
+    last_tombstone = _tombstone_of(remaining_ids, keys)
     to_send: list[Outgoing] = []
     for item in outgoing:
         if isinstance(item, KeyChange) and item.key.startswith(keys.own_messages):
@@ -123,12 +131,12 @@ def delete_from_within(
         else:
             to_send.append(item)
     try:
-        current.write(removal.first | last_page, to_send, may_overdraw=True)
+        current.write(removal.first_commit | last_tombstone, to_send, may_overdraw=True)
     except HeadChanged as changed:
-        # If the commit's answer is lost, the missing head key does not tell who has removed it. The page's key does,
-        # because that key is random.
-        (page_key,) = last_page
-        has_applied = changed.is_in_doubt and _is_known_to_exist(store, page_key)
+        # If the commit's answer is lost, the missing head key does not tell who has removed it. The tombstone's key
+        # does, because that key is random.
+        (tombstone_key,) = last_tombstone
+        has_applied = changed.is_in_doubt and _is_known_to_exist(store, tombstone_key)
         if not has_applied:
             raise
     with contextlib.suppress(RaftActorsError):  # the deletion has taken effect, so its call must not fail
@@ -190,16 +198,16 @@ def _task_ids(endings: Mapping[str, RecordedEnding]) -> Iterator[str]:
             yield task_id
 
 
-def _write_pages(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes], object]) -> list[str]:
-    """Writes each full page of ids, and returns the remaining ids."""
+def _write_tombstones(ids: Iterator[str], keys: ActorKeys, write: Callable[[Changes], object]) -> list[str]:
+    """Writes each full tombstone, and returns the remaining ids."""
     while True:
-        page_ids = list(islice(ids, IDS_AT_ONCE))
-        if len(page_ids) < IDS_AT_ONCE:
-            return page_ids
-        write(_page_of(page_ids, keys))
+        tombstone_ids = list(islice(ids, IDS_AT_ONCE))
+        if len(tombstone_ids) < IDS_AT_ONCE:
+            return tombstone_ids
+        write(_tombstone_of(tombstone_ids, keys))
 
 
-def _page_of(ids: list[str], keys: ActorKeys) -> Changes:
-    """Returns the write of one page, under a new random key."""
+def _tombstone_of(ids: list[str], keys: ActorKeys) -> Changes:
+    """Returns the write of one tombstone, under a new random key."""
     hashes = b"".join(map(task_hash, ids))
     return {keys.deleted + random_name(): Expiring(hashes, RECORD_TTL_S)}

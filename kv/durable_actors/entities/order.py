@@ -5,16 +5,21 @@ them, however they end. Suppose that call 2 is cancelled. Call 3 still waits for
 
 To bound that list, the caller replaces `FOLD_AT` references by that of a *fold*: an empty task of the host, which waits
 for those references, and for the previous fold. A fold that fails says nothing about its calls, so the calls that wait
-for it raise without running. For example, while no call finishes, call 4 names the calls 1 to 3, call 5 names only the
-fold of the calls 1 to 4, and call 6 names that fold and call 5.
+for it raise without running. For example, while no call finishes:
+
+    call    waits for          the line after the call:  fold    folded     recent
+    4       1, 2, 3                                      None               1 to 4
+    5       F, the fold of 1 to 4                        F       1 to 4     5
+    6       F and 5                                      F       1 to 4     5, 6
+
+A *line* (`_Line`) is the list of one caller's calls of one entity.
 
 A fold serves every later call of the process, so no task may own it. `ray.cancel` also cancels what the cancelled task
 has submitted, as when a client of Ray Serve hangs up. So a thread that runs no task submits the folds.
 
 The same references count a caller's unfinished calls for `max_pending_calls`, also for an async class.
 
-In the code, a *line* is the list of one caller's calls of one entity. The caller's route (routes.py) keeps its lines in
-an `OpenCalls`. Only `EarlierCalls.wait` runs in the host.
+The caller's route (routes.py) keeps its lines in an `OpenCalls`. Only `EarlierCalls.wait` runs in the host.
 """
 
 from __future__ import annotations

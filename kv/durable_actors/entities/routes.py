@@ -10,11 +10,15 @@ to start or end hosts.
 
 A `CollectionRoute` caches the plan, so that a call needs no read of the store. An outdated plan is safe, because a
 replaced host forwards its calls. The plan is still read every few seconds, because that host's node may be about to
-stop, which would cut a forwarded stream.
+stop, which would cut a forwarded stream:
 
-In this file, a *generation* is one set of hosts, named by a random string, and `version` is always the store's version
-of the plan's key. A new generation comes from a user's *deployment* with `kv.entities`, or from a *relocation*, in
-which host 0 deploys its own class again to move the hosts to other nodes (entities/host/relocator.py).
+    since the last read       a call
+    up to 2 s (`REFRESH_S`)   uses the cached plan
+    up to 5 s (`TRUSTED_S`)   uses the cached plan, and begins a read in the background
+    longer                    waits for a read, and uses the cached plan only if that read fails
+
+A *generation* is one set of hosts. A user's *deployment* starts a new one, and so does a *relocation*, in which host 0
+moves the hosts to other nodes. collection_keys.py has an example.
 """
 
 from __future__ import annotations
@@ -92,7 +96,7 @@ class CollectionRoute(ABC):
         self.plan_key: Final = PLANS + name
         self.store_name = store_name
         self._plan: CollectionPlan | None = None
-        self._read_s = -math.inf
+        self._last_read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""
         self._unchecked_until_s = -math.inf
         self.gives_way_until_s = -math.inf
@@ -114,13 +118,13 @@ class CollectionRoute(ABC):
         """Returns the plan, or in an outage the cached plan. `is_fresh`: whether to read the plan now, however new the
         cached plan is. Raises `DurableActorError` if the store has no plan, and the store's error if the read fails and
         no plan is cached."""
-        age_s = time.monotonic() - self._read_s
+        age_s = time.monotonic() - self._last_read_s
         if self._plan is None:
-            self._learn(_decoded(self._begin_read(discovery.TIMEOUT_S)))
+            self._cache_plan(_decoded(self._begin_read(discovery.TIMEOUT_S)))
         elif is_fresh or age_s > TRUSTED_S:
-            self._learn_if_read(self._begin_read(REFRESH_TIMEOUT_S))
+            self._cache_if_read(self._begin_read(REFRESH_TIMEOUT_S))
         elif age_s > REFRESH_S:
-            self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._learn_if_read)
+            self._begin_read(REFRESH_TIMEOUT_S).add_done_callback(self._cache_if_read)
         plan = self._plan
         if plan is None:
             raise self.no_hosts()
@@ -153,7 +157,7 @@ class CollectionRoute(ABC):
             return None
         try:  # the method may be newer than the cached plan, so read the plan before the message is rejected
             plan = _decoded(self._begin_read(discovery.TIMEOUT_S))
-            self._learn(plan)
+            self._cache_plan(plan)
         except OUTAGES:
             self._unchecked_until_s = time.monotonic() + UNCHECKED_S
             return None
@@ -161,55 +165,55 @@ class CollectionRoute(ABC):
             raise self.no_hosts()
         return plan
 
-    def _learn(self, plan: CollectionPlan | None) -> None:
+    def _cache_plan(self, plan: CollectionPlan | None) -> None:
         """Caches a plan that has just been read or written."""
         self._plan = plan
-        self._read_s = time.monotonic()
+        self._last_read_s = time.monotonic()
 
     def _begin_read(self, timeout_s: float) -> Future[Any]:
-        self._read_s = time.monotonic()
+        self._last_read_s = time.monotonic()
         return self.store.submit_get(self.plan_key, None, timeout_s=timeout_s)
 
-    def _learn_if_read(self, read: Future[Any]) -> None:
+    def _cache_if_read(self, read: Future[Any]) -> None:
         """Waits for the read, and caches its plan. If the read has failed, the cached plan stays."""
         with contextlib.suppress(RaftActorsError):
-            self._learn(_decoded(read))
+            self._cache_plan(_decoded(read))
 
     def read_plan(self) -> tuple[CollectionPlan | None, int]:
         """Returns the stored plan and its key's version, for `write_plan`. Raises the store's errors."""
         found = self.store.get_versioned(self.plan_key)
         if found is None:
-            self._learn(None)
+            self._cache_plan(None)
             return None, 0
         plan = CollectionPlan.decode(found.value)
-        self._learn(plan)
+        self._cache_plan(plan)
         return plan, found.version
 
-    def write_plan(self, plan: CollectionPlan, version: int) -> bool:
+    def write_plan(self, plan: CollectionPlan, key_version: int) -> bool:
         """Writes the plan and removes the old hosts' statuses, if the plan's key still has this version. Returns
         whether the plan was written.
 
         The write may exceed the store's quota, because deploying new code may be the only way to free a full store."""
         removals = dict.fromkeys(self.store.scan(status_prefix(self.name)), MISSING)
         changes = {**removals, self.plan_key: plan.encode()}
-        commit = EncodedCommit.of(self.store, {self.plan_key: version}, changes)
+        commit = EncodedCommit.of(self.store, {self.plan_key: key_version}, changes)
         is_written = commit.send(self.store, may_overdraw=True).held
         if is_written:
-            self._learn(plan)
+            self._cache_plan(plan)
         return is_written
 
     def is_giving_way(self) -> bool:
         """Whether a user's deployment is under way, so the hosts must not relocate (entities/host/relocator.py)."""
         return time.monotonic() < self.gives_way_until_s
 
-    def _is_start_wanted(self, version: int) -> bool:
-        """Whether to keep waiting for new hosts. False if another process has written the plan since `version`, or if
-        this is a relocation and a user's deployment is under way. An outage of the store does not end the wait."""
+    def _is_start_wanted(self, key_version: int) -> bool:
+        """Whether to keep waiting for new hosts. False if another process has written the plan since `key_version`, or
+        if this is a relocation and a user's deployment is under way. An outage of the store does not end the wait."""
         if self.is_giving_way():
             return False
         with contextlib.suppress(*OUTAGES):
             found = self.store.get_versioned(self.plan_key, timeout_s=REFRESH_TIMEOUT_S)
-            return version == (0 if found is None else found.version)
+            return key_version == (0 if found is None else found.version)
         return True
 
     # -- calls --------------------------------------------------------------------------------------------------------
@@ -293,19 +297,23 @@ class CollectionRoute(ABC):
         plan: CollectionPlan,
         spec: HostSpec,
         old: CollectionPlan | None,
-        version: int,
+        key_version: int,
         until_s: float,
         check: Callable[[], object] = lambda: None,
     ) -> bool:
-        """Starts a new generation of hosts, and then writes its plan in place of `old`. Returns False, and ends those
-        hosts, if the plan's key no longer has this `version`, a new host has ended, or a relocation gives way to a
-        user's deployment. Raises `DurableActorError`.
+        """Replaces the plan `old`, and returns whether that has succeeded. Raises `DurableActorError`.
 
-        `until_s`: when the hosts must have started, by the monotonic clock. `check` may raise to prevent the write."""
+        1. Start a new generation of hosts, and wait for them until `until_s`, by the monotonic clock.
+        2. Call `check`, which may raise to prevent the next step.
+        3. Write their plan, if the plan's key still has `key_version`.
+        4. Tell the old and the new hosts.
+
+        The new hosts are ended, and the result is False, if another process has written the plan first, a new host has
+        ended, or this is a relocation and a user's deployment is under way."""
         old_generations = () if old is None else old.generations
         still_running = tuple(filter(self.has_hosts, old_generations))
         plan = replace(plan, generation=random_name(), earlier=still_running)
-        hosts = hosts_in(plan.generations[-1])
+        hosts = plan.newest_hosts()
         listeners = list(hosts)
         if old is not None and old.deployment != plan.deployment:
             # This is a user's deployment. The old host 0 must not begin a relocation meanwhile, which could hold the
@@ -313,7 +321,7 @@ class CollectionRoute(ABC):
             listeners.append(HostId(old.generation, 0))
         with self._sending_heartbeats(listeners):
             try:
-                has_started = self.start_hosts(plan, spec, version, until_s)
+                has_started = self.start_hosts(plan, spec, key_version, until_s)
                 if has_started:
                     check()
                     # If this process has stalled, a new host may have ended for lack of heartbeats.
@@ -322,19 +330,19 @@ class CollectionRoute(ABC):
                 self.end_hosts(hosts)
                 raise
             # If the write's outcome stays unknown, hosts that no plan names end by themselves.
-            if has_started and self.write_plan(plan, version):
+            if has_started and self.write_plan(plan, key_version):
                 self.announce(plan)
                 return True
         self.end_hosts(hosts)
         return False
 
-    def start_hosts(self, plan: CollectionPlan, spec: HostSpec, version: int, until_s: float) -> bool:
-        """Starts the plan's missing hosts, and waits for them while the plan's key has this `version`. Returns False
-        if no host was missing, or if the wait was abandoned (`_is_start_wanted`). Raises `DurableActorError`."""
-        missing = [host for host in hosts_in(plan.generations[-1]) if self.find(host) is None]
+    def start_hosts(self, plan: CollectionPlan, spec: HostSpec, key_version: int, until_s: float) -> bool:
+        """Starts the plan's missing hosts, and waits for them while the plan's key has this `key_version`. Returns
+        False if no host was missing, or if the wait was abandoned (`_is_start_wanted`). Raises `DurableActorError`."""
+        missing = [host for host in plan.newest_hosts() if self.find(host) is None]
         if not missing:
             return False
-        has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._is_start_wanted, version))
+        has_started = self._create_hosts(plan, spec, missing, until_s, partial(self._is_start_wanted, key_version))
         self._hosts = {}
         return has_started
 
@@ -375,14 +383,14 @@ class CollectionRoute(ABC):
         `stop` completes an interrupted one. Also ends the hosts that a killed deployment has left."""
         found = self._all_hosts()  # before the write, or a later deployment's hosts could be among them
         while True:
-            plan, version = self.read_plan()
+            plan, key_version = self.read_plan()
             if plan is None:
                 self.end_hosts(found)
                 return
             if not plan.hosts:  # an earlier `stop` has written this plan
                 break
             stopped = replace(plan, generation=random_name(), hosts=0, earlier=plan.generations)
-            if self.write_plan(stopped, version):
+            if self.write_plan(stopped, key_version):
                 break
         hosts = hosts_in(*plan.generations)
         self.notify(hosts, "close")  # a host that hangs or restarts is killed without its hooks

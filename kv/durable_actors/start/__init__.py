@@ -1,7 +1,7 @@
 """Builds a durable object from its `__init__` and its stored state.
 
 - starting.py: the steps of a start.
-- dependencies.py: the parts that differ between a durable actor and an entity, which a start gets as an argument.
+- dependencies.py: the components that differ between a durable actor and an entity, which a start gets as an argument.
 - crashes.py: counts crashes, to stop a poison call and to slow down a crash loop.
 - loading.py: takes ownership of the stored state, and reads that state.
 - succession.py: which actor may take a state over from another actor or job.

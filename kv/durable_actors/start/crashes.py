@@ -83,7 +83,7 @@ class CrashHistory:
         found = json.loads(stored) if stored else {}
         self.was_planned: bool = found.get("is_planned", False)
         """Whether the previous process has exited on purpose."""
-        self._is_planned = False
+        self._is_exiting_on_purpose = False
         """Whether this process is about to exit on purpose."""
         self.has_loaded: bool = found.get("has_loaded", False)
         """Whether `note_load` was called in any process of the actor."""
@@ -91,12 +91,12 @@ class CrashHistory:
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self.groups: list[str] = found.get("groups", [])
         """The ids of the placement groups that the latest `__init__` has made."""
-        self._restarts_in_series: int = 0
+        self._consecutive_restarts: int = 0
         """The number of consecutive restarts, this one included."""
         self.restarts_s: list[int] = []
         """When the actor has restarted, consecutively or not, for `raft-kv doctor`."""
         if self.is_restarted:
-            self._restarts_in_series = found.get("restarts", 0) + 1
+            self._consecutive_restarts = found.get("restarts", 0) + 1
             restarts_s = [*found.get("restarts_s", ()), int(time.time())]
             self.restarts_s = restarts_s[-TIMES_MAX:]
         # Count the previous process's death against each of its suspects, unless it has exited on purpose.
@@ -105,7 +105,7 @@ class CrashHistory:
         self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
         """The deaths counted against each call, by Ray's task id. A poison call stays here even after it has raised its
         error, because that answer may be lost, and Ray would then retry the call again."""
-        self._unexplained_deaths = 0 if suspects or self.was_planned else 1
+        self._assumed_deaths = 0 if suspects or self.was_planned else 1
         """The deaths to assume for a retried call that is not in `_deaths`. A call's first attempt is never noted as a
         suspect. So if the previous process has died without a suspect, that death counts against each retried call."""
         self._suspects: dict[ActorCall, _Suspect] = {}
@@ -116,9 +116,9 @@ class CrashHistory:
 
     @property
     def pause_s(self) -> float:
-        if self._restarts_in_series <= QUICK_RESTARTS:
+        if self._consecutive_restarts <= QUICK_RESTARTS:
             return 0.0
-        doublings = min(self._restarts_in_series - QUICK_RESTARTS - 1, 32)  # bounded, or the power would overflow
+        doublings = min(self._consecutive_restarts - QUICK_RESTARTS - 1, 32)  # bounded, or the power would overflow
         return min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
 
     async def before_start(self, waiter: CallWaiter) -> None:
@@ -137,11 +137,11 @@ class CrashHistory:
     def after_start(self, timers: Timers) -> None:
         """Sets a timer that ends the series of consecutive restarts, if this process lives for `STABLE_AFTER_S`."""
 
-        async def end_series(_: CallWaiter) -> None:
-            self._end_series()
+        async def note_stable(_: CallWaiter) -> None:
+            self._note_stable()
 
         if self.is_restarted:
-            timers.run_later(None, STABLE_AFTER_S, end_series)
+            timers.run_later(None, STABLE_AFTER_S, note_stable)
 
     def note_load(self) -> None:
         """Called after a start that would have rejected the state of another job. Later starts skip that check."""
@@ -149,10 +149,10 @@ class CrashHistory:
             self.has_loaded = True
             self._save()
 
-    def _end_series(self) -> None:
+    def _note_stable(self) -> None:
         with self._lock:
-            self._restarts_in_series = 0
-            self._unexplained_deaths = 0
+            self._consecutive_restarts = 0
+            self._assumed_deaths = 0
             self._calls_to_note = 0
             self._clear_ended_suspects()
             self._save()
@@ -165,7 +165,7 @@ class CrashHistory:
     def exit_as_planned(self) -> None:
         """Restarts the process, without counting a death against any call."""
         with self._lock:
-            self._is_planned = True
+            self._is_exiting_on_purpose = True
             self._save()
         self._process.restart()
 
@@ -181,7 +181,7 @@ class CrashHistory:
             return None
         with self._lock:
             must_save = self._clear_ended_suspects()
-            deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained_deaths)
+            deaths = 0 if task_id is None else self._deaths.get(task_id, self._assumed_deaths)
             may_run = deaths < (ASYNC_DEATHS_MAX if self._is_async else DEATHS_MAX)
             if task_id is not None and may_run:
                 call.on_progress = self._note_progress
@@ -216,9 +216,9 @@ class CrashHistory:
         If the previous process has exited on purpose, as after a failed commit, only a call that has committed
         something counts. With a full store, for example, reads still succeed while each write causes another
         restart."""
-        if self._restarts_in_series > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
+        if self._consecutive_restarts > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
             with self._lock:
-                self._restarts_in_series = min(self._restarts_in_series, QUICK_RESTARTS)
+                self._consecutive_restarts = min(self._consecutive_restarts, QUICK_RESTARTS)
                 self._save()
 
     def note_loss(self, cause: str) -> None:
@@ -243,9 +243,9 @@ class CrashHistory:
 
     def _save(self) -> None:
         history = {
-            "restarts": self._restarts_in_series,
+            "restarts": self._consecutive_restarts,
             "restarts_s": self.restarts_s,
-            "is_planned": self._is_planned,
+            "is_planned": self._is_exiting_on_purpose,
             "suspects": {suspect.task_id: suspect.deaths for suspect in self._suspects.values()},
             "deaths": self._deaths,
             "loss": self.loss,

@@ -1,13 +1,13 @@
-"""Defines `Dependencies`: the parts that differ between a durable actor, one with write-behind, and an entity.
+"""Defines `Dependencies`: the components that differ between a durable actor, one with write-behind, and an entity.
 
-The *runtime*, the code that runs one durable object, gets these parts as an argument. So the runtime need not know
+The *runtime*, the code that runs one durable object, gets these components as an argument. So the runtime need not know
 which kind of object it runs.
 
 For example, a durable actor has its own threads for loads and commits, whereas the entities of one host share theirs.
 The runtime just uses `Dependencies.pool`, and imports nothing from entities/.
 
 The defaults are those of a durable actor. wrapping/wrappers.py adds messages and write-behind, and
-entities/host/shared_parts.py gives an entity what it shares with the other entities of its host.
+entities/host/shared_services.py gives an entity what it shares with the other entities of its host.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ commit through `LiveObject.unsent`. After an outage of the store, the hook runs 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dependencies:
-    """The parts of one instance that differ between the kinds of durable object."""
+    """The components of one instance that differ between the kinds of durable object."""
 
     process: Process
     """What the object may ask about its process and its present call."""

@@ -7,8 +7,8 @@ nothing, and runs the check all the same, so that the user learns of a holder be
 
 A *part* of an attribute is its value, or any object that is saved with that value. `HolderSearch.find` lists the parts
 of the replaced attributes, and walks from each possible holder to see whether it reaches a mutable part. The unsaved
-attributes, the tasks and the threads can simply be listed. A callback could be anywhere, so `_callbacks` first compares
-reference counts, and searches the whole process only if a part has a reference from outside the state.
+attributes, the tasks and the threads can simply be listed. A callback could be anywhere, so `_parts_held_by_callbacks`
+first compares reference counts, and searches the whole process only if a part has a reference from outside the state.
 """
 
 from __future__ import annotations
@@ -48,25 +48,28 @@ class HolderSearch:
         """`threads`: those that `__init__` has started. `arguments`: those of `__init__`."""
         self._live = live
         self._threads = threads
-        self._arguments = [*arguments, *_enclosed(type(live.actor))]
+        self._arguments = [*arguments, *_values_in_init_closures(type(live.actor))]
 
     def require_none(
         self,
         replaced: dict[str, Any],
         saved: Container[str],
-        staying: set[int],
+        in_place_ids: set[int],
         state: Iterable[Any] = (),
         *,
         is_restart: bool,
     ) -> None:
         """Raises `DurableActorError` if a holder has a mutable part of the `replaced` attributes.
 
-        `replaced`: the values from `__init__` that a load replaces, by attribute. `saved`: the names of the saved
-        attributes. Only the other attributes can be holders. `staying`: the ids of the objects that the load fills in
-        place instead of replacing them. `state`: the attributes' present values. A part that is also in `state` is
-        still in use, so holding it is harmless."""
+        Args:
+            replaced: The values from `__init__` that a load replaces, by attribute, as in {"model": the old model}.
+            saved: The names of the saved attributes. Only the other attributes can be holders.
+            in_place_ids: The ids of the objects that the load fills instead of replacing them, such as a queue.
+            state: The attributes' present values. A part that is also in these is still in use, and may be held.
+            is_restart: False at the start that creates the state.
+        """
         actor = self._live.actor
-        found = list(self.find(replaced, saved, staying))
+        found = list(self.find(replaced, saved, in_place_ids))
         current = parts_of(state, actor) if found else {}
         reported = set[str]()
         for holder, part in found:
@@ -87,17 +90,19 @@ class HolderSearch:
                 raise DurableActorError(problem)
             warn_once("%s", problem)
 
-    def find(self, replaced: dict[str, Any], saved: Container[str], staying: set[int]) -> Iterator[tuple[str, Any]]:
+    def find(
+        self, replaced: dict[str, Any], saved: Container[str], in_place_ids: set[int]
+    ) -> Iterator[tuple[str, Any]]:
         """Yields the description of each holder of a mutable part of the `replaced` attributes, with that part. `saved`
-        and `staying` are as in `require_none`."""
+        and `in_place_ids` are as in `require_none`."""
         actor = self._live.actor
         parts = parts_of(replaced.values(), actor)
         if not any(map(can_be_replaced, parts.values())):
             return
         # This compares reference counts, so it comes before anything that adds references to the parts.
-        in_callbacks = _callbacks(actor, replaced, parts, self._arguments)
+        in_callbacks = _parts_held_by_callbacks(actor, replaced, parts, self._arguments)
         for holder, objects in [*self._known_holders(saved), (_CALLBACK, in_callbacks)]:
-            for part in reachable(objects, actor, skipped=staying):
+            for part in reachable(objects, actor, skipped=in_place_ids):
                 if id(part) in parts and can_be_replaced(part):
                     yield holder, part
 
@@ -143,7 +148,7 @@ def parts_of(values: Iterable[Any], actor: object) -> dict[int, Any]:
     return parts | saved_parts(frames, skipped=[actor])
 
 
-def _enclosed(cls: type) -> list[Any]:
+def _values_in_init_closures(cls: type) -> list[Any]:
     """Returns the values in the closures of the class's `__init__` methods. Like the arguments, those values existed
     before `__init__`, so references to them from outside the state are expected."""
     cells: list[CellType] = []
@@ -154,7 +159,9 @@ def _enclosed(cls: type) -> list[Any]:
     return cpython.referents(*cells)
 
 
-def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
+def _parts_held_by_callbacks(
+    actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]
+) -> list[Any]:
     """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
 
     1. Find the parts to which something outside the state refers. Usually there are none.
@@ -166,7 +173,7 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
     Step 2 finds the bound method `clear`. No attribute reaches that method, so the list is returned."""
     attribute_ids = set(map(id, created.values()))
     argument_ids = set(map(id, arguments))
-    referenced_ids = _unexplained(actor, created, parts) - argument_ids
+    referenced_ids = _ids_referenced_from_outside(actor, created, parts) - argument_ids
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
     if referenced_ids - attribute_ids:
         ids_in_arguments = set(map(id, reachable(arguments, leaves=_CALLBACKS)))
@@ -201,7 +208,7 @@ def _ids_of_globals() -> set[int]:
     return ids
 
 
-def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
+def _ids_referenced_from_outside(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
     is higher than the number of references that the state explains.
 

@@ -11,8 +11,9 @@ A *part* of an attribute is its value, or any object that is saved with that val
 lock of threads. An *original* is a primitive that `__init__` has put directly into an attribute, as in `self.jobs =
 queue.Queue()`. A thread may already be waiting on an original, so the load keeps that very object.
 
-`StateInstaller` also copies the arguments of `__init__` that have become part of the state (`detached`), replaces saved
-handles of dead actors (`revived`), and warns of an entity's placement groups and of tasks that nothing restarts.
+`StateInstaller` also copies the arguments of `__init__` that have become part of the state (`arguments_for_next_init`),
+replaces saved handles of dead actors (`with_live_handles`), and warns of an entity's placement groups and of tasks that
+nothing restarts.
 """
 
 from __future__ import annotations
@@ -90,21 +91,21 @@ class StateInstaller:
         class has one. Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
         created = dict(self.created.attributes)
         # The ids of the objects that a restart would fill in place. A holder may keep those.
-        staying = _with_insides(self.in_place.originals.values())
+        in_place_ids = _ids_with_members(self.in_place.originals.values())
         if not self._has_setstate:
-            self._holders.require_none(created, created, staying, is_restart=False)
+            self._holders.require_none(created, created, in_place_ids, is_restart=False)
             return
-        # `__setstate__` may connect a holder to the loaded object. To see whether it does, give it copies of the
-        # attributes that have holders, as a restart would, and check that the old objects are released.
-        held = {id(part) for _, part in self._holders.find(created, created, staying)}
-        replaced = self._attributes_around(held, staying) if held else {}
+        # Suppose that a transient optimizer holds `self.model`, and `__setstate__` is meant to build a new optimizer.
+        # To see whether it does, give it a copy of the model, as a restart would. Nothing may then hold the old model.
+        held = {id(part) for _, part in self._holders.find(created, created, in_place_ids)}
+        replaced = self._attributes_to_copy(held, in_place_ids) if held else {}
         if not replaced:
-            self._set(dict(self._live.attributes()))
+            self._assign(dict(self._live.attributes()))
             return
-        self._set(self._live.attributes() | self._copy(replaced))
-        self._require_released(replaced, self._live.attributes(), is_restart=False)
+        self._assign(self._live.attributes() | self._copy(replaced))
+        self._require_no_holder(replaced, self._live.attributes(), is_restart=False)
 
-    def detached(self, arguments: Iterable[Any]) -> list[Any]:
+    def arguments_for_next_init(self, arguments: Iterable[Any]) -> list[Any]:
         """Returns the arguments of `__init__`, with a copy in place of each one that shares a mutable part with the
         state.
 
@@ -124,11 +125,13 @@ class StateInstaller:
                 detached.append(pickled_copy(argument))
         return detached
 
-    def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
+    def _attributes_to_copy(self, ids: set[int], in_place_ids: set[int]) -> dict[str, Any]:
         """Returns the attributes that have a part with one of these `ids`, and all attributes that share a mutable part
-        with those, directly or through others. These attributes must be copied together, to keep what they share."""
+        with those, directly or through others. These attributes must be copied together, to keep what they share.
+
+        For example, a holder has the list `self.a`, and `self.b = {"jobs": self.a}`. Both attributes are returned."""
         # The ids of the mutable parts of each attribute that is not selected yet.
-        unselected = {name: self._mutable_ids(value) - staying for name, value in self.created.attributes.items()}
+        unselected = {name: self._mutable_ids(value) - in_place_ids for name, value in self.created.attributes.items()}
         selected_ids = set(ids)
         while True:
             sharing = [name for name, part_ids in unselected.items() if part_ids & selected_ids]
@@ -165,10 +168,12 @@ class StateInstaller:
         if not self._has_setstate:
             attributes = self._with_originals(attributes, tracker)
             tracker.dirty_check(attributes)
-            kept = self._not_replaced(attributes)
-            self._require_released(_without(self.created.attributes, kept), _without(attributes, kept), is_restart=True)
+            kept = self._names_kept_from_init(attributes)
+            self._require_no_holder(
+                _without(self.created.attributes, kept), _without(attributes, kept), is_restart=True
+            )
 
-    def revived(self, attributes: dict[str, Any]) -> dict[str, Any]:
+    def with_live_handles(self, attributes: dict[str, Any]) -> dict[str, Any]:
         """Returns the saved attributes, with each handle of a dead actor replaced by the live handle that `__init__`
         has put in the same place. The same is done for placement groups.
 
@@ -189,9 +194,9 @@ class StateInstaller:
             if kind_of(part) is TypeKind.HANDLE or releases_something(part)
         ]
         attributes = self._with_originals(attributes, tracker)
-        kept = self._not_replaced(attributes)
-        self._set(attributes)
-        self._require_released(_without(created, kept), _without(live.attributes(), kept), is_restart=True)
+        kept = self._names_kept_from_init(attributes)
+        self._assign(attributes)
+        self._require_no_holder(_without(created, kept), _without(live.attributes(), kept), is_restart=True)
         if not self._has_setstate:
             self._warn_of_ended_work(_without(attributes, kept))
 
@@ -230,7 +235,7 @@ class StateInstaller:
                 attributes[name] = self.in_place.resolve(name, value)
         return attributes
 
-    def _not_replaced(self, attributes: dict[str, Any]) -> set[str]:
+    def _names_kept_from_init(self, attributes: dict[str, Any]) -> set[str]:
         """Returns the names of the attributes that still have their value from `__init__`, because none was saved. An
         original does not count, since the load fills it with saved contents."""
         same = {name for name, value in attributes.items() if self.created.attributes.get(name, MISSING) is value}
@@ -238,7 +243,7 @@ class StateInstaller:
 
     # -- both ---------------------------------------------------------------------------------------------------------
 
-    def _set(self, attributes: dict[str, Any]) -> None:
+    def _assign(self, attributes: dict[str, Any]) -> None:
         """Sets the object's attributes, through `__setstate__` if there is one, and fills the originals."""
         actor = self._live.actor
         if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
@@ -250,15 +255,17 @@ class StateInstaller:
             set_attributes(actor, attributes, self.created.attributes)
             self.in_place.fill()
 
-    def _require_released(self, replaced: dict[str, Any], state: dict[str, Any], *, is_restart: bool) -> None:
+    def _require_no_holder(self, replaced: dict[str, Any], state: dict[str, Any], *, is_restart: bool) -> None:
         """Raises `DurableActorError` if a holder still has a part of the `replaced` attributes. `state`: the new
         ones."""
         in_state = {id(value) for value in state.values()}
-        staying = _with_insides(original for original in self.in_place.originals.values() if id(original) in in_state)
-        self._holders.require_none(replaced, {*replaced, *state}, staying, state.values(), is_restart=is_restart)
+        in_place_ids = _ids_with_members(
+            original for original in self.in_place.originals.values() if id(original) in in_state
+        )
+        self._holders.require_none(replaced, {*replaced, *state}, in_place_ids, state.values(), is_restart=is_restart)
 
 
-def _with_insides(primitives: Iterable[Any]) -> set[int]:
+def _ids_with_members(primitives: Iterable[Any]) -> set[int]:
     """Returns the ids of the primitives, and of the objects inside them: their locks, their conditions, and a queue's
     container. A thread that waits on a primitive refers to those too, and must not count as a holder."""
     ids: set[int] = set()

@@ -194,7 +194,7 @@ class Loader:
         require_compatible(manifest, self.settings, self.class_name, self.current.key, is_in_use=lambda: False)
         self.current.committed_s = owner.committed_s
         self.current.changed_s = owner.changed_s
-        self.current.assume(head)
+        self.current.defer_taking(head)
         return state
 
     def _try_state(self, admission: _Admission, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> None:

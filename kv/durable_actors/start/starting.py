@@ -7,8 +7,8 @@ that value by the saved 7. The steps, in `ObjectBuilder._give_state`:
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
 3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
 4. Give the object its saved attributes, if any (installing.py). Only now may `__setstate__` run: it can start threads.
-5. Wait for the rest of the previous process's *lease*, the short time in which that process may still answer reads from
-   memory (commit/lease.py). Commit what has changed, with the class's version.
+5. Wait for the rest of the previous process's *read lease*, the short time in which that process may still answer reads
+   from memory (commit/lease.py). Commit what has changed, with the class's version.
 
 An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
 prefixes (layout.py). Step 5 commits the result of a dirty check, which pickles the attributes and compares them with
@@ -123,10 +123,10 @@ class ObjectBuilder:
         self.has_left_resources = False
         """Whether a failed build has left resources behind: threads, tasks or child actors that `__init__` had started.
         `__init__` must then not run again in this process."""
-        self._has_loaded = False
+        self._has_begun_load = False
         """Whether a build of this instance has read the state, or has begun to take the head (`_load`)."""
-        self._has_reported = False
-        """Whether a build of this process has come as far as `_report`, which logs only once."""
+        self._has_started_once = False
+        """Whether a build of this instance has completed step 5."""
         self.is_closed = False
         register_types(*settings.types)
 
@@ -149,7 +149,7 @@ class ObjectBuilder:
         of `__init__`. `waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the
         store's errors."""
         while True:
-            await self._in_store(waiter, self._admit_before_init, waits=waits)
+            await self._run_store_job(waiter, self._admit_before_init, waits=waits)
             await before_init(waiter)
             assert self.current is not None
             live = self._dependencies.new_object(
@@ -177,7 +177,7 @@ class ObjectBuilder:
         During such a block, the actor's mutex admits only the tasks that were started inside the block. So a task that
         `__init__` or `__setstate__` has started does not run during the later steps."""
         began_s = time.monotonic()
-        is_first = not self._has_reported
+        is_first_build = not self._has_started_once
         old_threads = set(threading.enumerate())
 
         with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
@@ -190,16 +190,16 @@ class ObjectBuilder:
 
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
-            stored, bundles = await self._in_store(waiter, partial(self._load, trial), waits=waits)
+            stored, bundles = await self._run_store_job(waiter, partial(self._load, trial), waits=waits)
             # If this actor may have run calls before, a deletion or a copy has removed their records with the old
             # state.
-            if stored.is_replaced and (self._process.is_restarted() or not is_first):
+            if stored.is_replaced and (self._process.is_restarted() or not is_first_build):
                 live.current.may_lack_records = True
             if stored.exists:
                 tracker, attributes = self._load_attributes(live.codec, installer, stored.manifest, stored.attributes)
-                is_new_actor = stored.is_inherited or (is_first and not self._process.is_restarted())
+                is_new_actor = stored.is_inherited or (is_first_build and not self._process.is_restarted())
                 if is_new_actor:  # replace saved handles of dead actors by those of `__init__`
-                    attributes = installer.revived(attributes)
+                    attributes = installer.with_live_handles(attributes)
             with _blaming_the_class(has_state=stored.exists, is_inherited=stored.is_inherited):
                 if stored.exists:
                     installer.install_saved(attributes, tracker)
@@ -225,9 +225,11 @@ class ObjectBuilder:
                 )
                 return manifest, deferred
 
-            manifest, deferred = await self._in_store(waiter, commit_start, waits=waits)
-            await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
-            await self._in_store(waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first), waits=waits)
+            manifest, deferred = await self._run_store_job(waiter, commit_start, waits=waits)
+            await self._run_store_job(waiter, partial(self._log_first_start, created, stored), waits=waits)
+            await self._run_store_job(
+                waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first_build), waits=waits
+            )
 
         assert self.current is not None
         committer = Committer(self.current, manifest, bundles, remembered, self._thread, on_close)
@@ -250,8 +252,8 @@ class ObjectBuilder:
     def _detach_arguments(self, installer: StateInstaller) -> None:
         """Keeps copies of the arguments that have become part of the state, for a later run of `__init__`."""
         old = self._construction
-        kwargs = dict(zip(old.kwargs, installer.detached(old.kwargs.values()), strict=True))
-        self._construction = replace(old, args=tuple(installer.detached(old.args)), kwargs=kwargs)
+        kwargs = dict(zip(old.kwargs, installer.arguments_for_next_init(old.kwargs.values()), strict=True))
+        self._construction = replace(old, args=tuple(installer.arguments_for_next_init(old.args)), kwargs=kwargs)
 
     def _try_state(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
@@ -288,10 +290,10 @@ class ObjectBuilder:
         except OUTAGES:
             raise
         except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything
-            raise self._unfit(manifest, failure) from failure
+            raise self._load_error(manifest, failure) from failure
         return tracker, attributes
 
-    def _unfit(self, manifest: ActorManifest, failure: Exception) -> MigrationFailed:
+    def _load_error(self, manifest: ActorManifest, failure: Exception) -> MigrationFailed:
         """Returns the error for a stored state that `failure` has kept from loading."""
         assert self.current is not None
         cause = failure if isinstance(failure, MigrationFailed) else f"{type(failure).__name__}: {failure!s:.200}"
@@ -308,7 +310,7 @@ class ObjectBuilder:
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    async def _in_store(self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
+    async def _run_store_job(self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
         """Runs a job that blocks on the store, and returns its result. If the caller's thread must not block, as on an
         event loop, the job runs in the background thread. `waits`: whether to retry the job through any outage."""
         if waiter.may_call_store:
@@ -344,7 +346,7 @@ class ObjectBuilder:
         The load makes the same check again. So the first build of an entity, which is loaded often, skips this first
         check and its read."""
         loader = self._loader()
-        if loader.succession.belongs_to_an_actor or self._has_loaded:
+        if loader.succession.belongs_to_an_actor or self._has_begun_load:
             loader.admit()
 
     def _load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> tuple[StoredState, Bundles]:
@@ -354,9 +356,9 @@ class ObjectBuilder:
         Only an entity's first load may skip taking the head, and leave that to the first commit. If every load did so,
         another busy instance could change the head before each commit, and a call would run again for ever."""
         loader = self._loader()
-        found = None if self._has_loaded else loader.current.connection.read_at_once(loader.current.keys)
+        found = None if self._has_begun_load else loader.current.connection.read_at_once(loader.current.keys)
         stored = loader.load_at_once(found) if found else None
-        self._has_loaded = True
+        self._has_begun_load = True
         if found == {}:  # the entity is new
             stored = loader.take_if_empty()
         if stored is None:
@@ -407,11 +409,16 @@ class ObjectBuilder:
         calls: RememberedCalls,
         has_new_fields: bool,
     ) -> Changes:
-        """Step 5: commits what the start has changed. If the store is full, may return the `changes` unwritten, and
-        they are committed with the object's next change (`LiveObject.open`).
+        """Step 5: commits what the start has changed. Returns the changes that remain unwritten, which are committed
+        with the object's next change (`LiveObject.open`). In a full store, the first row that fits applies:
 
-        A *conversion* moves the values of an entity into their first bundles. `has_new_fields`: whether the load has
-        given a default to a field that the class of a saved object has gained."""
+            the start                                          what happens
+            gives a stored entity its first bundles            the step is repeated without that *conversion*
+            creates the state, or must change its manifest     `StoreFull` is raised
+            `has_new_fields`                                   `StoreFull` is raised
+            does none of these                                 the `changes` are returned unwritten
+
+        `has_new_fields`: whether the load has given a default to a field that a saved object's class has gained."""
         assert self.current is not None
         # Wait even if this start writes nothing. Every write waits by itself, but with write-behind a call answers
         # before its write, and so could show a change while the previous process still has its lease.
@@ -445,9 +452,7 @@ class ObjectBuilder:
             if attributes.converts and stored.exists:
                 bundles.forgo_conversion()
                 return self._write_start(live, stored, bundles, manifest, changes, calls, has_new_fields)
-            # A full store should not keep an existing state from loading, so the changes may wait. That is impossible
-            # if the manifest has to change, or if the load has given a default to a field that a saved object's class
-            # has gained: an answer could show that default, and the next start might compute another one.
+            # A new field's default cannot wait: an answer could show it, and the next start might compute another one.
             if must_write_manifest or has_new_fields:
                 raise
             # Raise the format number now, before a call writes what an earlier release would misread.
@@ -470,12 +475,12 @@ class ObjectBuilder:
         )
         self.meter.committed(measurement)
 
-    def _report(self, created: CreatedState, stored: StoredState) -> None:
+    def _log_first_start(self, created: CreatedState, stored: StoredState) -> None:
         """Logs what may surprise the user of a new actor."""
-        if self._has_reported:
+        if self._has_started_once:
             return
         assert self.current is not None
-        self._has_reported = True
+        self._has_started_once = True
         if stored.exists and stored.is_inherited:
             message = (
                 "the new %s continues from the saved state %r of an earlier actor%s. To start over: " + DELETE_IF_UNUSED

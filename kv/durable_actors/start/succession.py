@@ -105,7 +105,7 @@ class StateSuccession:
     def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
         """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced. For
         example, `__init__` now sets `self.limit = 20` instead of 10, but the saved 10 stays. The subclass for entities
-        overrides this (entities/host/shared_parts.py)."""
+        overrides this (entities/host/entity_succession.py)."""
 
     def note_state_replaced(self, key: str) -> None:
         """Called when the instance has loaded a state that was restored, deleted or replaced while the instance ran."""

@@ -183,7 +183,7 @@ class _MemoryTask:
     """A call of a `MemoryActor` that has no answer yet."""
 
     method: str
-    first: tuple[Any, ...]
+    library_args: tuple[Any, ...]
     """The first argument, if any. It is the library's own, such as an envelope, and needs no copy."""
     arguments: _SentArguments
     answer: Future[Any] = field(default_factory=Future)
@@ -243,7 +243,7 @@ class MemoryActor:
         task = self._tasks[task_id]
         host = self.host
         # `_run` must not hold the task: an error's traceback would form a cycle, which keeps the entity's object alive.
-        method = partial(getattr(host, task.method), *task.first)
+        method = partial(getattr(host, task.method), *task.library_args)
         work = self._run(host, method, task.arguments, task.stream, (task_id, is_retry))
         # An empty context, because a calling entity's context would make the call a part of that entity's call.
         task.attempt = Context().run(asyncio.run_coroutine_threadsafe, work, host.loop)

@@ -195,7 +195,7 @@ class RayRoute(CollectionRoute):
         if connection() != self._connection:
             return
         for plan in self._plans_of_test:
-            self.end_hosts(hosts_in(plan.generations[-1]))
+            self.end_hosts(plan.newest_hosts())
 
 
 def host_name(store: str, name: str, host: HostId) -> str:

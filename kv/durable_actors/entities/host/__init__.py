@@ -8,7 +8,9 @@
 - activation.py: one entity in memory, with its three states. thread_jobs.py: runs a sync class's calls in threads.
 - call_hooks.py: where an entity's call differs from a durable actor's. entity_object.py: how an entity deletes itself.
 - row_group.py: runs one entity's rows of a map as one call.
-- shared_parts.py: the connection and the threads that a host's entities share, and each entity's `Dependencies`.
+- shared_services.py: the connection and the threads that a host's entities share, and each entity's `Dependencies`.
+- entity_succession.py: whether a load may create a missing state. entity_recording.py: an entity in a recorded run.
+- stream_items.py: the items of a generator method. class_mismatch.py: notices an edited class after a restart.
 - context.py: what each entity is told about its process.
 - group_commit.py: sends the commits of several entities as one store commit. group_read.py: reads their states.
 - expiring_calls.py: remembers an entity's calls in records that expire.

@@ -29,7 +29,8 @@ from raft_actors.kv.durable_actors.entities.host.call_hooks import EntityCallHoo
 from raft_actors.kv.durable_actors.entities.host.context import Cause, EntityContext
 from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
 from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySuccession, SharedParts
+from raft_actors.kv.durable_actors.entities.host.entity_succession import EntitySuccession
+from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.messages.delivery import deliver
@@ -116,7 +117,7 @@ class Activation:
     """Runs the calls and messages of one entity. Only the host's event loop changes its attributes."""
 
     def __init__(
-        self, entity_id: str, construction: Construction, shared: SharedParts, deactivations: Deactivations
+        self, entity_id: str, construction: Construction, shared: SharedServices, deactivations: Deactivations
     ) -> None:
         self.used_s = 0.0
         """When the last call has ended, or `Activations.evict` has found the entity busy, by the host's clock."""
@@ -133,7 +134,9 @@ class Activation:
         self._succession = EntitySuccession(self._context, shared)
         self._factory = _ObjectFactory(entity_id, self._context, deactivations)
         dependencies = replace(
-            shared.dependencies(self._context, self._succession, construction, entity_id),
+            shared.dependencies(
+                self._context, self._succession, self._succession.before_start_commit, construction, entity_id
+            ),
             new_object=self._factory.create,
             before_init=partial(deactivations.wait, entity_id),
         )

@@ -10,8 +10,7 @@ neighbour: another entity of this host.
 After a deployment, each entity *moves*: the replaced host deactivates the entity, and then a new host loads it.
 `release` and `force_moves` decide when. A deletion (`note_deletion`) and the host's end (`close`) deactivate too.
 
-The file also rejects all calls if the host has imported another class than the deployed one (`class_mismatch`), and
-finds the calls that hang, for the host's status (`hanging_calls`).
+`hanging_calls` finds the calls that make no progress, for the host's status.
 """
 
 from __future__ import annotations
@@ -20,15 +19,12 @@ import asyncio
 import contextlib
 import math
 import sys
-import threading
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Container
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raft_actors.kv import stand_ins
-from raft_actors.kv.durable_actors.calls.generators import AsyncItems, SyncItems
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.host.activation import (
     Activation,
@@ -36,9 +32,11 @@ from raft_actors.kv.durable_actors.entities.host.activation import (
     Deactivated,
     OpenCall,
 )
+from raft_actors.kv.durable_actors.entities.host.class_mismatch import find_class_mismatch
 from raft_actors.kv.durable_actors.entities.host.context import Cause
 from raft_actors.kv.durable_actors.entities.host.deactivation import Deactivations
-from raft_actors.kv.durable_actors.entities.host.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
+from raft_actors.kv.durable_actors.entities.host.stream_items import items_from_threads, items_on_the_loop
 from raft_actors.kv.durable_actors.entities.host.suspects import EntitySuspects
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import ThreadJob
 from raft_actors.kv.durable_actors.entities.present_call import PRESENT_CALL, EntityCall
@@ -48,7 +46,6 @@ from raft_actors.kv.durable_actors.process.advice import warn_of_event
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted_stream
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, methods_of
@@ -67,8 +64,6 @@ HANGS_AFTER_S: Final = 60.0
 """Seconds without an answer or an item after which a call is reported."""
 HANGING_MAX: Final = 3
 """The most such calls in one report."""
-_END: Final = object()
-"""Follows the last item of a stream."""
 
 
 class ReleaseRequest(NamedTuple):
@@ -92,24 +87,6 @@ class _HangingCall(NamedTuple):
     method: str
 
 
-def _class_mismatch(cls: type, store: str, plan: CollectionPlan) -> str | None:
-    """Returns how the class differs from the deployed one, as the rest of a sentence about the host, or None.
-
-    Each new process imports the class's module again, which may have been edited since the deployment. Such a draft
-    must not migrate states, or answer from another store."""
-    settings = getattr(cls, SETTINGS)
-    if settings.version != plan.version:
-        difference = f"version {settings.version}, but was deployed with version {plan.version}"
-    elif not stand_ins.is_same_store(settings.store, store):
-        difference = f"the store {settings.store!r}, but was deployed with the store {store!r}"
-    else:
-        return None
-    return (
-        f"loads no entity, because it has imported {cls.__name__} with {difference}: give every node the module "
-        f"{cls.__module__} that should run, and deploy its class with kv.entities(..., replace=True)"
-    )
-
-
 class Activations:
     """The activations of one host. Only the host's event loop uses this object, and has to create it."""
 
@@ -118,15 +95,17 @@ class Activations:
     ) -> None:
         """`store` and `name`: those of the deployed collection. `process`: the `Process` of the host itself. `clock`: a
         monotonic clock, in seconds."""
-        self.class_mismatch: Final = _class_mismatch(cls, store, plan)
+        self.class_mismatch: Final = find_class_mismatch(cls, store, plan)
         """Why the host loads no entity, with the cure. None: its class is the deployed one."""
         # Whatever store the class names now, the host has to follow the plan of its own deployment.
         settings = replace(getattr(cls, SETTINGS), store=store)
-        self.shared: Final = SharedParts(settings, plan.deployment, clock)
+        self.shared: Final = SharedServices(settings, plan.deployment, clock)
         self.suspects: Final = EntitySuspects(process)
         """Knows which entities were running when this host's last process died, and runs those one at a time. An entity
         that keeps killing the host is *barred*: its calls raise for ten minutes."""
-        self.deactivations: Final = Deactivations(cls, self.shared.settings.timeout_s, partial(_in_thread, self.shared))
+        self.deactivations: Final = Deactivations(
+            cls, self.shared.settings.timeout_s, partial(_run_hook_in_thread, self.shared)
+        )
         """The discarded objects whose `__ray_shutdown__` has not ended yet."""
         self.is_replaced = False
         """Whether a deployment has replaced the host. host.py sets this after each read of the plan."""
@@ -181,7 +160,7 @@ class Activations:
         left, a stream whose second run might yield other items raises an error for its caller instead."""
         method = self._method(call.method, is_stream=True)
         may_run_again = True
-        items_of = _items_on_the_loop if self._plan.is_async else _items_from_threads
+        items_of = items_on_the_loop if self._plan.is_async else items_from_threads
         try:
             async with (
                 self._using(entity_id, call) as activation,
@@ -408,7 +387,7 @@ def _has_unfinished_task(activation: Activation) -> bool:
     return any(reference.outcome is None for reference in activation.unsaved_references())
 
 
-async def _in_thread(shared: SharedParts, hook: Callable[[], object]) -> object:
+async def _run_hook_in_thread(shared: SharedServices, hook: Callable[[], object]) -> object:
     """Runs a sync `__ray_shutdown__` beside the event loop."""
 
     async def steps() -> object:
@@ -417,45 +396,3 @@ async def _in_thread(shared: SharedParts, hook: Callable[[], object]) -> object:
     job = ThreadJob(steps())
     await asyncio.shield(job.begin(shared.method_pool))
     return job.ending.unwrap()
-
-
-async def _items_from_threads(
-    activation: Activation, call: EntityCall, method: Method, arguments: Arguments
-) -> AsyncGenerator[Any, None]:
-    """Yields the items of a sync class's generator, each step of which runs in a pool thread."""
-
-    def blocking_items() -> Generator[Any, None, None]:
-        yield from SyncItems(activation.stream(Blocking(), call, method, arguments))
-
-    items = blocking_items()
-    lock = threading.Lock()
-
-    async def under_lock(step: Callable[[], object]) -> object:
-        with lock:  # an abandoned step may still be running
-            return step()
-
-    try:
-        while True:
-            item = await activation.run_in_thread(under_lock(partial(next, items, _END)))
-            if item is _END:
-                return
-            yield item
-    finally:
-        with contextlib.suppress(Deactivated):
-            await activation.run_in_thread(under_lock(items.close))
-
-
-async def _items_on_the_loop(
-    activation: Activation, call: EntityCall, method: Method, arguments: Arguments
-) -> AsyncGenerator[Any, None]:
-    """Yields the items of an async class's generator."""
-    items = AsyncItems(activation.stream(Suspending(), call, method, arguments))
-    with contextlib.suppress(StopAsyncIteration):
-        while True:
-            item = await items.asend(None)
-            try:
-                yield item
-            except BaseException:  # the consumer has left
-                with contextlib.suppress(Deactivated):
-                    await items.aclose()
-                raise

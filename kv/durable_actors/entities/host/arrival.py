@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope
 from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
@@ -16,6 +17,13 @@ from raft_actors.kv.durable_actors.entities.host.context import Cause
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments
+
+
+class _Deactivation(NamedTuple):
+    """The fields of a `Deactivated` exception, without its traceback."""
+
+    cause: Cause
+    rejection: Exception | None
 
 
 class Arrival:
@@ -28,7 +36,7 @@ class Arrival:
         """What the host sends to the hosts of earlier deployments, to ask them for the entity."""
         self._may_be_retry = may_be_retry
         """Whether the method may have run before, in any host. If not, the call has no record that could expire."""
-        self.ended: tuple[Cause, Exception | None] | None = None
+        self.deactivation: _Deactivation | None = None
         """Why the entity was deactivated during the last try, with the error if its state is newer than the class. The
         host reads this before the next try. None: no try has ended that way."""
 
@@ -56,4 +64,4 @@ class Arrival:
                 self.arguments = spare
             if call.has_begun:
                 self._may_be_retry = True
-            self.ended = ended.cause, ended.rejection
+            self.deactivation = _Deactivation(ended.cause, ended.rejection)

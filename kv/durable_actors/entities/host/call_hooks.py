@@ -30,7 +30,7 @@ from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.entities.host.answered_results import find_separate_result
 from raft_actors.kv.durable_actors.entities.host.entity_object import EntityObject
-from raft_actors.kv.durable_actors.entities.host.shared_parts import EntitySuccession
+from raft_actors.kv.durable_actors.entities.host.entity_succession import EntitySuccession
 from raft_actors.kv.durable_actors.entities.host.thread_jobs import Parking, park
 from raft_actors.kv.durable_actors.entities.present_call import EntityCall
 from raft_actors.kv.durable_actors.process.interface import Process
@@ -68,9 +68,14 @@ class EntityCallHooks(CallHooks):
         return None
 
     def before_body(self, live: LiveObject, call: ActorCall) -> None:
-        # Suppose that the event loop deactivates Ann just as a pool thread gets here. The loop marks the activation,
-        # and then reads `has_begun` (arrival.py). This thread sets `has_begun`, and then checks that mark. So the
-        # method never runs after the host has concluded that the method had not begun.
+        # Suppose that the event loop deactivates Ann just as a pool thread gets here:
+        #
+        #     the event loop                         this thread
+        #     1. gives the activation its `Cause`    1. sets `has_begun`
+        #     2. reads `has_begun` (arrival.py)      2. raises if the activation has a `Cause`
+        #
+        # At least one side sees the other's write. So the method never runs after the host has concluded that the
+        # method had not begun.
         self.entity_call.has_begun = True
         self.entity_call.on_active()  # for a message: lets the host activate the entity of another message
         self.raise_if_deactivating()

@@ -49,24 +49,24 @@ class Deactivations:
         self._in_thread = in_thread
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._ended: dict[str, Latch] = {}
+        self._end_latches: dict[str, Latch] = {}
         """By entity id: opens at step 4 of the entity's latest object, or after `timeout_s`. Only classes with a hook
         have entries."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __contains__(self, entity_id: str) -> bool:
         """Whether the entity's next `__init__` has to wait."""
-        return entity_id in self._ended
+        return entity_id in self._end_latches
 
     def __len__(self) -> int:
-        return len(self._ended)
+        return len(self._end_latches)
 
     def expect(self, entity_id: str, ended: Latch) -> None:
         """Makes `wait` and `wait_for_all` include an object whose `begin` is still to come, because the entity was
         deactivated while that object was being built. Only the event loop may call this."""
         if self.has_hook:
             with self._lock:
-                self._ended[entity_id] = ended
+                self._end_latches[entity_id] = ended
             self._loop.call_later(self._timeout_s, self._stop_waiting, entity_id, ended, context=Context())
 
     def begin(self, entity_id: str, live: LiveObject, ended: Latch, discard: Callable[[], None]) -> None:
@@ -74,7 +74,7 @@ class Deactivations:
         has_hook = self.has_hook
         if has_hook:  # before step 1, which lets another thread build the next object
             with self._lock:
-                self._ended[entity_id] = ended
+                self._end_latches[entity_id] = ended
         discard()
 
         def begin_task() -> None:
@@ -95,18 +95,18 @@ class Deactivations:
 
     async def wait(self, entity_id: str, waiter: CallWaiter) -> None:
         """Returns when the entity's last hook has ended, or after `timeout_s`."""
-        ended = self._ended.get(entity_id)
+        ended = self._end_latches.get(entity_id)
         if ended is not None:
             await waiter.wait(ended, self._timeout_s)
 
     async def wait_for_all(self) -> None:
         """Returns when all hooks have ended, or after `timeout_s`."""
-        await asyncio.gather(*(self.wait(entity_id, Suspending()) for entity_id in self._ended.copy()))
+        await asyncio.gather(*(self.wait(entity_id, Suspending()) for entity_id in self._end_latches.copy()))
 
     def _stop_waiting(self, entity_id: str, ended: Latch) -> None:
         with self._lock:
-            if self._ended.get(entity_id) is ended:
-                del self._ended[entity_id]
+            if self._end_latches.get(entity_id) is ended:
+                del self._end_latches[entity_id]
         if not ended.is_open:
             ended.open()
 

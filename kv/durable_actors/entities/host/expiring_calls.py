@@ -11,12 +11,13 @@ entity is loaded at 12:00:
     11:58                11:50           the load has found every record that was committed in the last ten minutes
     09:00                09:00           no record is newer than the last commit
 
-A call is committed after it is sent. So if a call was sent after the horizon and has no record, it has never taken
-effect, and may run. If a call was sent before the horizon and has no record, it may have taken effect, and must not run
-(`may_have_forgotten`).
+A call is committed after it is sent. With the horizon at 11:50, `may_have_forgotten` judges a call without a record:
 
-A deletion removes the records, but keeps their task ids for `RECORD_TTL_S` (entities/deletion.py). Those calls must not
-run either. An entity without a state may have been deleted, so its horizon is ten minutes ago.
+    sent at 11:55    Its record would still exist. So the call has never taken effect, and may run.
+    sent at 11:45    Its record may have expired. So the call may have taken effect, and must not run.
+
+A deletion removes the records, but keeps their task ids in tombstones for `RECORD_TTL_S` (entities/deletion.py). Those
+calls must not run either. An entity without a state may have been deleted, so its horizon is ten minutes ago.
 
 A key with an expiry takes about 500 bytes of the quota, and a call's id and ending about 25. So a commit adds its calls
 to the entity's last record while that is small, and gives the record a new `RECORD_TTL_S`. A rewrite only adds ids and
@@ -30,9 +31,6 @@ Two kinds of record do not expire, and are never rewritten:
 - The records of `kv.once` calls are kept as in any durable actor (commit/remembered_calls.py).
 - An unfinished `kv.resumable` call may be retried after hours. So its *partial* record, which says that a part of the
   call is committed, is stored under a key of its own. That key is deleted when the call's next outcome is committed.
-
-In the code, an `ending` is the stored outcome of one call, and a `CallsRecord` is one key with the endings of one or
-more calls.
 """
 
 from __future__ import annotations
@@ -117,11 +115,11 @@ class ExpiringCalls(RememberedCalls):
         self._horizon_s = time_of_day_s() - RECORD_TTL_S
         if committed_s is not None:
             self._horizon_s = min(self._horizon_s, committed_s)
-        self._deleted: set[bytes] = set()
+        self._tombstone_hashes: set[bytes] = set()
         """The hashes of the task ids that deleted states of this entity had recorded."""
-        self._committed_s: float = committed_s or 0
+        self._latest_commit_s: float = committed_s or 0
         """No record in memory was committed after this time of day."""
-        self._times_s: dict[int, float] = {}
+        self._commit_times_s: dict[int, float] = {}
         """For each expiring record, by its number: a time by which the record was committed. When the record is dropped
         from memory, the horizon advances to that time."""
         self._partial_records: dict[str, CallsRecord] = {}
@@ -131,7 +129,7 @@ class ExpiringCalls(RememberedCalls):
         records = {}
         for path, value in stored.items():
             if path.startswith(DELETED):
-                self._deleted.update(hashes_in(value))
+                self._tombstone_hashes.update(hashes_in(value))
             else:
                 records[path] = value
         super().__init__(settings, records, now_s, committed_s, loaded_s)
@@ -140,9 +138,9 @@ class ExpiringCalls(RememberedCalls):
         """Whether a call that was sent at this time may have taken effect although it has no record."""
         if sent_s < self._horizon_s + CLOCK_SKEW_S:
             return True
-        if not self._deleted:  # the usual case needs no hash
+        if not self._tombstone_hashes:  # the usual case needs no hash
             return False
-        return hash_of(task_id) in self._deleted
+        return hash_of(task_id) in self._tombstone_hashes
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """`call_id`: a task id, or the id of a `kv.once` call."""
@@ -178,7 +176,7 @@ class ExpiringCalls(RememberedCalls):
             return None
         endings = last.endings | new.endings
         # The ids of an expired record would only take space again.
-        has_expired = self._times_s[last.number] <= self._time_of_day_s() - RECORD_TTL_S
+        has_expired = self._commit_times_s[last.number] <= self._time_of_day_s() - RECORD_TTL_S
         if has_expired or _size_bytes(endings) > SHARED_BYTES_MAX:
             return None
         return new._replace(number=last.number, endings=endings)
@@ -195,11 +193,11 @@ class ExpiringCalls(RememberedCalls):
         last = self._last_expiring
         if last is not None and update.added and update.added[0].number == last.number:
             self._queue_of(last).drop_newest()  # the rewritten record takes its place
-        self._committed_s = self._time_of_day_s()
+        self._latest_commit_s = self._time_of_day_s()
         for call_id in update.endings:
             self._partial_records.pop(call_id, None)
-        for record in update.expired:
-            self._horizon_s = max(self._horizon_s, self._times_s.pop(record.number, 0.0))
+        for record in update.forgotten:
+            self._horizon_s = max(self._horizon_s, self._commit_times_s.pop(record.number, 0.0))
         super().apply(update)
 
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
@@ -214,12 +212,12 @@ class ExpiringCalls(RememberedCalls):
     def _result_ttl_s(self) -> float:
         return RECORD_TTL_S
 
-    def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
+    def _group_into_records(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
         """Groups the endings into records. The partial ending of a resumable call gets a record of its own."""
         resumable_ids = [call_id for call_id, ending in endings.items() if ending.is_resumable]
         for call_id in resumable_ids:
             yield {call_id: endings.pop(call_id)}
-        yield from super()._batches(endings)
+        yield from super()._group_into_records(endings)
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
         """Returns hashes only for `kv.once` calls.
@@ -241,6 +239,6 @@ class ExpiringCalls(RememberedCalls):
         else:
             # Dropping a record from memory also deletes its key. That must not happen before the record expires,
             # because the next load's horizon assumes that all records of the last `RECORD_TTL_S` are still stored.
-            self._times_s[record.number] = self._committed_s
+            self._commit_times_s[record.number] = self._latest_commit_s
             self._last_expiring = record
             super()._keep(record, max(record.age_ms, self._start_ms) + 1000 * RECORD_TTL_S)

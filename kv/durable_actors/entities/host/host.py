@@ -103,7 +103,7 @@ class Host(ABC):
     """Lives on one event loop. The public methods are those of the actor, whose handles have Ray's form, as in
     `handle.call.remote(...)`."""
 
-    _UNNAMED_S = 600.0
+    _AWAITS_PLAN_S = 600.0
     """Seconds without a call after which a new host ends if no plan has ever named it. A test's clock may jump."""
 
     def __init__(
@@ -130,16 +130,16 @@ class Host(ABC):
         self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
-        self._emptied: set[HostId] = set()
-        """The earlier hosts that need not be asked any more."""
+        self._hosts_not_to_ask: set[HostId] = set()
+        """The earlier hosts that have no entity left, or have failed to answer."""
         self._requests: dict[tuple[HostId, ReleaseRequest], asyncio.Task[_Reply]] = {}
         """The open requests to earlier hosts. All calls that wait for one entity and method share a request."""
-        self._queued = Counter[str]()
+        self._waiting_for_order = Counter[str]()
         """By entity: how many calls wait for their caller's earlier calls. `Activations.force_moves` needs the ids."""
-        self._needed_s = clock()
-        """When this host was last known to be named, or had an open call."""
-        self._is_needless = False
-        """Whether the host has been unnamed and unused for long enough that `_keep_reading_plan` ends it."""
+        self._last_needed_s = clock()
+        """When this host was last known to be serving, or had an open call."""
+        self._should_end = False
+        """Whether the host has neither served nor had a call for so long that `_keep_reading_plan` ends it."""
         self._tasks = [
             asyncio.create_task(self._keep_reading_plan()),
             asyncio.create_task(self._evict_and_watch_loop()),
@@ -191,7 +191,7 @@ class Host(ABC):
             arrival = await self._receive(envelope, arguments, is_stream=False)
             is_forwarded = envelope.call_id is not None
             while True:
-                other = await self._destination_of(arrival)
+                other = await self._destination_of_try(arrival)
                 if other is not None:
                     break
                 # If the entity is deactivated under the call, `trying` swallows that exception, and the loop repeats.
@@ -212,7 +212,7 @@ class Host(ABC):
             arrival = await self._receive(CallEnvelope(*_kv_envelope), (args, kwargs), is_stream=True)
             sent_count = 0
             while True:
-                other = await self._destination_of(arrival)
+                other = await self._destination_of_try(arrival)
                 position = 0
                 with arrival.trying() as call:
                     if other is None:
@@ -237,9 +237,9 @@ class Host(ABC):
         """Answers a later deployment's host, as `Activations.release` does. "empty": this host has no entity left."""
         if not self._activations.is_replaced:
             await self._plans.read()
-        answer = await self._release(request)
+        answer = await self._ask_own_activations(request)
         if answer == "send":  # the call is on its way, so this host must not end now
-            self._needed_s = self._clock()
+            self._last_needed_s = self._clock()
         has_entities = len(self._activations) > 0 or len(self._activations.deactivations) > 0
         if self._activations.is_replaced and not has_entities:
             return "empty"
@@ -286,21 +286,20 @@ class Host(ABC):
         if any(envelope.earlier):
             # An earlier call may hang in a replaced host, which gives the entity up only when it is asked after
             # `graceful_shutdown_timeout_s`. So ask before waiting for that call. The destination is not needed yet.
-            await self._destination_of(arrival)
-            self._queued[envelope.entity_id] += 1
+            await self._destination_of_try(arrival)
+            self._waiting_for_order[envelope.entity_id] += 1
             try:
                 await envelope.earlier.wait()
             finally:
-                self._queued[envelope.entity_id] -= 1
-                if not self._queued[envelope.entity_id]:
-                    del self._queued[envelope.entity_id]
+                self._waiting_for_order[envelope.entity_id] -= 1
+                if not self._waiting_for_order[envelope.entity_id]:
+                    del self._waiting_for_order[envelope.entity_id]
         return arrival
 
-    async def _destination_of(self, arrival: Arrival) -> HostHandle | None:
+    async def _destination_of_try(self, arrival: Arrival) -> HostHandle | None:
         """Like `_destination`, for the next try of a call."""
-        if arrival.ended is not None:
-            cause, rejection = arrival.ended
-            await self._check_for_successor(cause, rejection)
+        if arrival.deactivation is not None:
+            await self._check_for_successor(arrival.deactivation.cause, arrival.deactivation.rejection)
         return await self._destination(arrival.request)
 
     async def _check_for_successor(self, cause: Cause, rejection: Exception | None) -> None:
@@ -315,9 +314,17 @@ class Host(ABC):
 
     async def _destination(self, request: ReleaseRequest) -> HostHandle | None:
         """Returns the handle of the host in which a call has to run, by the table at the top of this file. None: this
-        host, provided that the caller begins the call before it suspends."""
+        host, provided that the caller begins the call before it suspends.
+
+        Suppose that Ann's hosts are A and B in two earlier generations, and C in the present one. Any of the three may
+        run this method. It asks A for Ann, and then B:
+
+            "send"     the call runs in the host that has answered
+            "wait"     the asking begins again, with A
+            "moved"    the next host is asked. After B, the call runs in C
+        """
         while not self._activations.is_closed:
-            if not self._plans.is_named:
+            if not self._plans.is_serving:
                 await self._plans.read()
             plan = self._plans.present
             if plan is None or not plan.hosts:  # the collection is stopped
@@ -351,7 +358,7 @@ class Host(ABC):
     async def _ask_in_order(self, earlier: list[HostId], request: ReleaseRequest) -> _Reply:
         """Returns the reply of the first of these hosts that keeps the entity, or "moved" if none does."""
         for host in earlier:
-            if host in self._emptied:
+            if host in self._hosts_not_to_ask:
                 continue
             reply = await self._ask(host, request)
             if reply.answer != "moved":
@@ -361,12 +368,12 @@ class Host(ABC):
     async def _ask(self, host: HostId, request: ReleaseRequest) -> _Reply:
         """Asks one earlier host, which may be this host, for an entity. Shares an equal request that is still open."""
         if host == self.id:
-            return _Reply(await self._release(request))
+            return _Reply(await self._ask_own_activations(request))
         key = (host, request)
         asking = self._requests.get(key)
         if asking is None or asking.done():
             # An empty context, or Ray would cancel the shared request together with the call that has made it.
-            asking = asyncio.create_task(self._request(host, request), context=Context())
+            asking = asyncio.create_task(self._ask_other_host(host, request), context=Context())
             self._requests[key] = asking
             asking.add_done_callback(partial(self._forget_request, key))
         return await asyncio.shield(asking)
@@ -375,19 +382,19 @@ class Host(ABC):
         if self._requests.get(key) is asking:
             del self._requests[key]
 
-    async def _request(self, host: HostId, request: ReleaseRequest) -> _Reply:
+    async def _ask_other_host(self, host: HostId, request: ReleaseRequest) -> _Reply:
         """Asks another host. A host that is empty, or fails to answer, is not asked again."""
         try:
             handle = await self._find(host)
-            answer = await self._answer_of(handle, request)
+            answer = await self._call_release(handle, request)
             if answer != "empty":
                 return _Reply(answer, handle)
         except Exception:  # that host has ended, or cannot be reached. The head key protects the state anyway
             LOG.debug("a host of entities could not ask an earlier host", exc_info=True)
-        self._emptied.add(host)
+        self._hosts_not_to_ask.add(host)
         return _Reply("moved")
 
-    async def _answer_of(self, handle: HostHandle, request: ReleaseRequest) -> Release | Literal["empty"]:
+    async def _call_release(self, handle: HostHandle, request: ReleaseRequest) -> Release | Literal["empty"]:
         """Calls another host's `release`, and waits for the answer.
 
         A host whose event loop is blocked can neither answer nor end its calls. So such a host is restarted once
@@ -402,17 +409,17 @@ class Host(ABC):
             if await self._is_restarting(handle):  # it has lost its entities, and may wait long for a node
                 answer.cancel()
                 return "empty"
-            if self._plans.is_overdue and time.monotonic() > until_s:
+            if self._plans.is_grace_period_over and time.monotonic() > until_s:
                 log_error("a replaced host of %r has not answered for %g s, and is restarted", self.name, silent_s)
                 answer.cancel()
                 self._kill(handle, restarts=True)
                 return "empty"
 
-    async def _release(self, request: ReleaseRequest) -> Release:
+    async def _ask_own_activations(self, request: ReleaseRequest) -> Release:
         """Asks this host's own activations for an entity, for up to `RELEASE_S` while the answer is "wait"."""
         until_s = time.monotonic() + RELEASE_S
         while True:
-            is_forced = self._activations.is_replaced and self._plans.is_overdue
+            is_forced = self._activations.is_replaced and self._plans.is_grace_period_over
             answer = self._activations.release(request, is_forced=is_forced)
             if answer != "wait" or time.monotonic() > until_s:
                 return answer
@@ -432,7 +439,7 @@ class Host(ABC):
         """Applies a due message for the dispatcher. If this host has been replaced, the message is postponed."""
         entity_id = target_of_message(message.key).removeprefix(state_prefix(self.name))
         with self._counting():
-            while self._plans.is_named and not self._activations.is_closed:
+            while self._plans.is_serving and not self._activations.is_closed:
                 try:
                     with contextlib.ExitStack() as slot:
                         if self._activations.find(entity_id) is None:
@@ -512,7 +519,7 @@ class Host(ABC):
             self._open_counts[entity_id] -= 1
             if not self._open_counts[entity_id]:
                 del self._open_counts[entity_id]
-            self._needed_s = self._clock()
+            self._last_needed_s = self._clock()
 
     # -- following the plan -------------------------------------------------------------------------------------------
 
@@ -520,12 +527,12 @@ class Host(ABC):
         """Called after each successful read of the plan. Runs the dispatcher while the plan names this host, and
         otherwise decides whether the host is still needed."""
         self._activations.is_replaced = self._plans.is_replaced
-        if not self._plans.is_named or self._activations.is_closed:
-            self._is_needless = not self._has_work() and self._clock() > self._needed_s + self._unused_s_max()
+        if not self._plans.is_serving or self._activations.is_closed:
+            self._should_end = not self._has_work() and self._clock() > self._last_needed_s + self._unused_s_max()
             self._stop_delivering()
             return
-        self._needed_s = self._clock()
-        self._is_needless = False
+        self._last_needed_s = self._clock()
+        self._should_end = False
         if self._dispatcher is None:
             self._dispatcher = self._start_dispatcher()
             self._reporter.dispatcher = self._dispatcher
@@ -539,11 +546,11 @@ class Host(ABC):
     def _has_work(self) -> bool:
         if self._open_counts:
             return True
-        return not self._plans.is_overdue and self._activations.awaits_references()
+        return not self._plans.is_grace_period_over and self._activations.awaits_references()
 
     def _unused_s_max(self) -> float:
         """Returns the seconds without a call after which this host ends, if the plan does not name it."""
-        return FORWARD_S if self._plans.was_deployed else self._UNNAMED_S
+        return FORWARD_S if self._plans.was_deployed else self._AWAITS_PLAN_S
 
     def _note_drain(self, left_s: float) -> None:
         """Notes that this replaced host's node stops in `left_s` seconds. Pending references get half of that time, so
@@ -577,7 +584,7 @@ class Host(ABC):
                 await self._plans.read()
             except Exception:  # such as a process that can start no thread
                 LOG.debug("a host of entities could not follow its plan", exc_info=True)
-            if self._is_needless:
+            if self._should_end:
                 break
             await asyncio.sleep(TICK_S)
         await self.close()
@@ -593,8 +600,8 @@ class Host(ABC):
     def _tick(self) -> None:
         self._activations.evict()
         # After `graceful_shutdown_timeout_s`, an entity's next call moves it. That call may be waiting here already.
-        if self._activations.is_replaced and self._plans.is_overdue:
-            self._activations.force_moves(self._queued)
+        if self._activations.is_replaced and self._plans.is_grace_period_over:
+            self._activations.force_moves(self._waiting_for_order)
 
     async def _evict_and_watch_loop(self) -> None:
         """Deactivates idle entities every second. Also warns if its own sleep ends over a second late, which shows that

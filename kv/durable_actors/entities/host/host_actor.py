@@ -53,7 +53,7 @@ class HostActor(Host):
     """Each deployment derives a class from this one, to give it the `setup`. Runs on Ray's event loop."""
 
     setup: ClassVar[HostSetup]
-    _UNNAMED_S = 30.0  # the creator sends heartbeats. If it is killed, the host must soon free its resources
+    _AWAITS_PLAN_S = 30.0  # the creator sends heartbeats. If it is killed, the host must soon free its resources
 
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
@@ -63,7 +63,7 @@ class HostActor(Host):
         self._is_node_about_to_stop = False
         cls = cloudpickle.loads(spec.cls)
         Host.__init__(self, cls, self._route.store_name, self._route.name, plan, index, RayProcess(), time.monotonic)
-        self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_named)
+        self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_serving)
         if index == 0:
             threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
         self._tasks.append(asyncio.create_task(self._end_before_node()))
@@ -76,8 +76,8 @@ class HostActor(Host):
     async def note_deployment(self) -> None:
         """The heartbeat of a process that is starting hosts. A new host, which no plan names yet, stays alive for it.
         A present host does not relocate meanwhile, because the new hosts may need the resources."""
-        self._needed_s = self._clock()
-        if self._plans.is_named:
+        self._last_needed_s = self._clock()
+        if self._plans.is_serving:
             self._route.gives_way_until_s = time.monotonic() + GIVE_WAY_S
 
     async def close(self) -> None:
@@ -104,7 +104,7 @@ class HostActor(Host):
             return TRUSTED_S
         # A drained node may stop early. Ray then restarts its replaced host, perhaps on the one spare GPU that the next
         # relocation needs. That process has no entities, and only forwards Ray's retries.
-        has_restarted_after_replacement = self._plans.is_replaced and not self._plans.was_named
+        has_restarted_after_replacement = self._plans.is_replaced and not self._plans.has_served
         if has_restarted_after_replacement and required_resources(self.setup.spec.actor_options):
             return TRUSTED_S
         return Host._unused_s_max(self)

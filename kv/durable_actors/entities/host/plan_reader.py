@@ -4,11 +4,11 @@ The hosts that one deployment starts are a *generation*, with a random name. The
 generation and a list of the earlier ones. The plan *names* the hosts of its own generation, which are the *successors*
 of the earlier hosts. So a host is in one of four states:
 
-                                               is_named    is_replaced    was_named
-    new, and its plan is not written yet          no           no            no
-    serving                                       yes          no            yes
-    replaced by a later deployment                no           yes           yes
-    restarted by Ray after its replacement        no           yes           no
+                                               is_serving    is_replaced    has_served    was_deployed
+    new, and its plan is not written yet       no            no             no            no
+    named by the plan                          yes           no             yes           yes
+    replaced by a later deployment             no            yes            yes           yes
+    restarted by Ray after its replacement     no            yes            no            yes
 
 A host in the last state has no entities, so host_actor.py ends it early if it holds resources.
 
@@ -25,7 +25,7 @@ from typing import Final
 
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
-from raft_actors.kv.durable_actors.entities.host.shared_parts import SharedParts
+from raft_actors.kv.durable_actors.entities.host.shared_services import SharedServices
 
 PLAN_TIMEOUT_S: Final = 2.0
 
@@ -37,7 +37,7 @@ class PlanReader:
         self,
         name: str,
         own: CollectionPlan,
-        shared: SharedParts,
+        shared: SharedServices,
         clock: Callable[[], float],
         on_read: Callable[[], None],
     ) -> None:
@@ -45,29 +45,29 @@ class PlanReader:
         self.own: Final = own
         self.present: CollectionPlan | None = own
         """The plan by which the host routes its calls. None: the store has none."""
-        self.is_named = False
+        self.is_serving = False
         """Whether the last plan that was read names the host."""
-        self.was_named = False
+        self.has_served = False
         """Whether this process has ever read a plan that names the host."""
         self.was_deployed = False
-        """Whether any plan has named the host. Unlike `was_named`, also true if the host has restarted after its
+        """Whether any plan has named the host. Unlike `has_served`, also true if the host has restarted after its
         replacement, and finds itself among the plan's earlier generations."""
         self._key = PLANS + name
         self._shared = shared
         self._clock = clock
         self._on_read = on_read
         self._since_s = clock()
-        """When `is_named` has changed last."""
+        """When `is_serving` has changed last."""
         self._begun_count = 0
         """How many reads have begun."""
         self._reading = asyncio.Lock()
 
     @property
     def is_replaced(self) -> bool:
-        return self.was_deployed and not self.is_named
+        return self.was_deployed and not self.is_serving
 
     @property
-    def is_overdue(self) -> bool:
+    def is_grace_period_over(self) -> bool:
         """Whether `graceful_shutdown_timeout_s` has passed since the deployment that has named or replaced the host.
 
         A replaced host then gives up even its busy entities. A named host then restarts an earlier one that hangs."""
@@ -97,13 +97,13 @@ class PlanReader:
         return None if value is None else CollectionPlan.decode(value)
 
     def _adopt(self, plan: CollectionPlan | None) -> None:
-        is_named = plan is not None and plan.generation == self.own.generation
-        if is_named != self.is_named:
+        is_serving = plan is not None and plan.generation == self.own.generation
+        if is_serving != self.is_serving:
             self._since_s = self._clock()
-        self.present = self.own if is_named else plan
-        self.is_named = is_named
-        if is_named:
-            self.was_named = True
+        self.present = self.own if is_serving else plan
+        self.is_serving = is_serving
+        if is_serving:
+            self.has_served = True
         if plan is not None and self._is_among(plan.generations):
             self.was_deployed = True
         self._on_read()

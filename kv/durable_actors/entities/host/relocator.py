@@ -49,13 +49,13 @@ class Relocator:
     """Watches the hosts of one generation, for as long as the plan names them."""
 
     def __init__(
-        self, route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, is_named: Callable[[], bool]
+        self, route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, is_serving: Callable[[], bool]
     ) -> None:
-        """`plan` and `spec`: those of this host's own generation. `is_named`: whether the stored plan names it."""
+        """`plan` and `spec`: those of this host's own generation. `is_serving`: whether the stored plan names it."""
         self._route = route
         self._plan = plan
         self._spec = spec
-        self._is_named = is_named
+        self._is_serving = is_serving
         self._since_s: dict[HostId, float] = {}
         """For each host that was misplaced or restarting at the last survey: since when."""
         self._lock = threading.Lock()
@@ -75,7 +75,7 @@ class Relocator:
             try:
                 with self._lock, head_timeout():
                     # A relocation gives way while another process is starting hosts for a deployment.
-                    if not self._is_named() or self._closed.is_set() or self._route.is_giving_way():
+                    if not self._is_serving() or self._closed.is_set() or self._route.is_giving_way():
                         continue
                     draining = draining_nodes()
                     newly_draining = draining.keys() - known_draining

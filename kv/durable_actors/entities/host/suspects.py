@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.advice import log_error
 from raft_actors.kv.durable_actors.process.interface import Process
 
-CAREFUL_S: Final = 10.0
+NOTE_ALL_S: Final = 10.0
 """Seconds for which a restarted host notes every entity. Ray's retries arrive in that time."""
 ALONE_S: Final = 5.0
 """Seconds after which the next suspect begins anyway. The running one may be a long stream, or wait for that one.
@@ -50,13 +50,13 @@ class EntitySuspects:
         self._process = process
         is_restarted = process.is_restarted()
         history = process.read_history() if is_restarted else None
-        earlier_deaths, barred_until_s = json.loads(history or "[{}, {}]")  # as `_history` has written them
+        earlier_deaths, barred_until_s = json.loads(history or "[{}, {}]")  # see `_history`
         deaths = {entity_id: count + 1 for entity_id, count in earlier_deaths.items()}
         earlier_suspects = [entity_id for entity_id, count in earlier_deaths.items() if count > 0]
         deaths_max = SHARED_DEATHS_MAX if len(earlier_suspects) > 1 else DEATHS_MAX
         self._deaths: dict[str, int] = {entity_id: count for entity_id, count in deaths.items() if count < deaths_max}
         """The suspects, each with the number of deaths in a row at which it was running."""
-        self._first_id = next(reversed(self._deaths), None)
+        self._first_suspect = next(reversed(self._deaths), None)
         """The suspect that began last in the previous process, and so runs first in this one."""
         self._may_others_begin = asyncio.Event()
         now_s = time.time()
@@ -66,23 +66,24 @@ class EntitySuspects:
         for entity_id in deaths.keys() - self._deaths.keys():
             self._barred_until_s[entity_id] = now_s + BARRED_S
             log_error("%s", _barred(entity_id))
-        self._careful_until_s = math.inf if is_restarted else -math.inf
+        self._notes_all_until_s = math.inf if is_restarted else -math.inf
         """Until this time, every running entity is noted. Afterwards, only the suspects are."""
         self._running = Counter[str]()
         """The noted calls of each entity, in the order in which the entities have begun."""
-        self._mutex = asyncio.Lock()
+        self._alone_lock = asyncio.Lock()
         """Held by the suspect that runs alone."""
-        self._saving = asyncio.Lock()
-        self._is_saved = True
+        self._save_lock = asyncio.Lock()
+        self._is_write_begun = True
+        """False while the history has a change that no write, finished or under way, includes."""
         self._forgetting: asyncio.Task[None] | None = None
         """Keeps the task of `forget` alive."""
         if is_restarted:  # or a death in which no entity has a part would count against the same suspects again
             process.write_history(self._history())
 
     def begin_countdown(self) -> None:
-        """Begins the `CAREFUL_S`. Call this once the host has read its messages. Until then, the call that kills the
+        """Begins the `NOTE_ALL_S`. Call this once the host has read its messages. Until then, the call that kills the
         host may be waiting for the store."""
-        self._careful_until_s = min(self._careful_until_s, time.monotonic() + CAREFUL_S)
+        self._notes_all_until_s = min(self._notes_all_until_s, time.monotonic() + NOTE_ALL_S)
 
     def objection(self, entity_id: str) -> DurableActorError | None:
         """Returns the error for a call of a barred entity."""
@@ -104,7 +105,7 @@ class EntitySuspects:
     async def watching(self, entity_id: str) -> AsyncIterator[None]:
         """Wraps the load and the call of an entity, so that a death meanwhile counts against the entity."""
         is_suspect = entity_id in self._deaths
-        if not is_suspect and time.monotonic() > self._careful_until_s:
+        if not is_suspect and time.monotonic() > self._notes_all_until_s:
             yield
             return
         isolation = self._alone(entity_id) if is_suspect else contextlib.nullcontext()
@@ -118,7 +119,7 @@ class EntitySuspects:
                 if not self._running[entity_id]:
                     del self._running[entity_id]
                     # Any sooner, the entity's call that kills the host may still be to come.
-                    if time.monotonic() > self._careful_until_s:
+                    if time.monotonic() > self._notes_all_until_s:
                         self._deaths.pop(entity_id, None)
                 await self._save()
 
@@ -127,31 +128,32 @@ class EntitySuspects:
         """Runs the block while no other suspect runs, but holds the others back for only a limited time."""
         alone_s = ALONE_S * 2 ** (self._deaths[entity_id] - 1)
         # Let the first suspect go ahead. Its work may be a timer, which arrives after Ray's retries, or never.
-        if entity_id != self._first_id:
+        if entity_id != self._first_suspect:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ALONE_S):
                     await self._may_others_begin.wait()
         self._may_others_begin.set()
-        await self._mutex.acquire()
+        await self._alone_lock.acquire()
         with contextlib.ExitStack() as releases:  # releases the mutex once: at the timer, or else at the block's end
-            releases.callback(self._mutex.release)
+            releases.callback(self._alone_lock.release)
             timer = asyncio.get_running_loop().call_later(alone_s, releases.close)
             releases.callback(timer.cancel)
             yield
 
     async def _save(self) -> None:
         """Returns when Ray's head has the present history. The calls that arrive during one write share the next."""
-        self._is_saved = False
+        self._is_write_begun = False
         await asyncio.shield(self._save_if_changed())
 
     async def _save_if_changed(self) -> None:
-        async with self._saving:
-            if not self._is_saved:
-                self._is_saved = True
+        async with self._save_lock:
+            if not self._is_write_begun:
+                self._is_write_begun = True
                 await asyncio.to_thread(self._process.write_history, self._history())
 
     def _history(self) -> str:
-        """Returns what the next process learns if this one dies now."""
+        """Returns what the next process learns if this one dies now: the running entities with their deaths so far, and
+        the barred ones with the end of their bar. For example: [{"ann": 0, "eve": 2}, {"joe": 1800000600.0}]."""
         deaths_of_running = {entity_id: self._deaths.get(entity_id, 0) for entity_id in self._running}
         return json.dumps([deaths_of_running, self._barred_until_s])
 

@@ -605,7 +605,7 @@ async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig) -> 
     await settle()
     gate.open()
     await asyncio.gather(*calls)
-    await asyncio.to_thread(until, lambda: not commits._is_committing)
+    await asyncio.to_thread(until, lambda: not commits._is_duty_taken)
     commits._gathering._gap_s = 100 * LONG_S
     rig.sent.clear()
     quicker = begin("c", counter.add)

@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.entities.host import (
     group_read,
     host_actor,
     reporting,
-    shared_parts,
+    shared_services,
     suspects,
 )
 from raft_actors.kv.durable_actors.entities.host.activation import Deactivated
@@ -191,7 +191,7 @@ def world(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     world = World(rig)
     for module in (committer, starting):
         monkeypatch.setattr(module, "time", world)
-    monkeypatch.setattr(shared_parts, "time_of_day_ms", lambda _: int(1000 * world.time()))
+    monkeypatch.setattr(shared_services, "time_of_day_ms", lambda _: int(1000 * world.time()))
     for module in (committer, loading, starting):
         monkeypatch.setattr(module, "time_of_day_s", lambda _: int(world.time()))
     GATE.clear()

@@ -207,7 +207,7 @@ def test_an_old_host_without_calls_stays_until_the_value_or_the_timeout(
     studios.deploy(timeout_s=600)
     kv_clock.advance(599)
     studios.old.refresh.remote().result(LONG_S)
-    assert not studios.old.host._is_needless
+    assert not studios.old.host._should_end
     if outcome == "value":
         finish(film)
     else:

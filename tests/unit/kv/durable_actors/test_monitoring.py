@@ -301,7 +301,7 @@ def test_the_crash_history_keeps_the_times_of_all_restarts() -> None:
     for count in (1, 2, 3):
         crashes = CrashHistory(host, "Shelf", is_async=False)
         assert len(crashes.restarts_s) == count
-        crashes._end_series()
+        crashes._note_stable()
 
 
 def test_metrics_count_each_call_and_commit_once(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:

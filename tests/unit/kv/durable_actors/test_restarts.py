@@ -196,7 +196,7 @@ class TestCrashes:
     def test_a_stable_process_ends_the_series(self, caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(4):
             Worker()
-        with mock.patch.object(crashes.CrashHistory, "after_start", lambda history, _: history._end_series()):
+        with mock.patch.object(crashes.CrashHistory, "after_start", lambda history, _: history._note_stable()):
             Worker()
         Worker()
         assert pauses_ms(caplog) == []
