@@ -11,12 +11,18 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
-from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.process.advice import WARNED, warn_once
 from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_parts
 from raft_actors.kv.durable_actors.table import Table
 
 OBJECTS_MAX: Final = 1000
 """The most objects that a check visits in one attribute, and the most keys that it reads of one container."""
+_WARNING: Final = (
+    "%s has the id() of a saved object as a key. A restart gives that object another id, so the entry is "
+    "no longer found: use a name that the object holds as the key, or in a dict or set the object itself. "
+    "If a library has chosen the key, keep that data in an attribute of your own. For a cache, use "
+    "transient= or __getstate__"
+)
 
 
 class IdKeyCheck:
@@ -44,17 +50,12 @@ def _warn_of_id_keys(actor: object, attributes: Mapping[str, object]) -> None:
         ids.update(map(id, objects))
 
     for name, objects in objects_by_attribute.items():
-        if not _has_key_among(objects, ids):
+        subject = f"{type(actor).__name__}.{name}"
+        if (_WARNING, subject) in WARNED or not _has_key_among(objects, ids):
             continue
         # A cache that `__getstate__` leaves out does no harm. Only this slower search follows that method.
         if _has_key_among(saved_parts([attributes[name]], skipped=[actor]).values(), ids):
-            warn_once(
-                "%s has the id() of a saved object as a key. A restart gives that object another id, so the entry is "
-                "no longer found: use a name that the object holds as the key, or in a dict or set the object itself. "
-                "If a library has chosen the key, keep that data in an attribute of your own. For a cache, use "
-                "transient= or __getstate__",
-                f"{type(actor).__name__}.{name}",
-            )
+            warn_once(_WARNING, subject)
 
 
 def _has_key_among(objects: Iterable[object], ids: set[int]) -> bool:

@@ -9,12 +9,14 @@ from functools import cached_property, wraps
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.state.warnings import differences, losses, module_globals
+from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
+from raft_actors.kv.durable_actors.state.warnings import differences, id_keys, losses, module_globals
 from tests.support.kv.boxes import Sketch, box
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
@@ -233,6 +235,16 @@ def test_the_id_of_a_saved_object_as_a_key_warns_once(
         actor.run(count_a_try)
         [warning] = caplog.messages
         assert warning.startswith("Box.tries has the id() of a saved object as a key")
+
+
+def test_the_slow_search_for_id_keys_ends_with_its_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    search = Mock(wraps=saved_parts)
+    monkeypatch.setattr(id_keys, "saved_parts", search)
+    actor = box()
+    actor.run(lambda self: setattr(self, "tries", {id(self): []}))
+    for _ in range(8):
+        actor.run(lambda self: self.tries[id(self)].append("failed"))
+    assert search.call_count == 1
 
 
 def test_the_advised_keys_survive_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
