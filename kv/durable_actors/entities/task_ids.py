@@ -6,6 +6,7 @@ record has only a *short id*: "#" and the hash of the task id, in hex. A deletio
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import hash_of
@@ -20,6 +21,7 @@ def is_short_id(call_id: str) -> bool:
     return call_id.startswith(_SHORT)
 
 
+@lru_cache(maxsize=256)  # a call needs its short id three times, and the entities in a piece of a map share one id
 def short_id(task_id: str) -> str:
     """Returns a task id as records have it. An id that is short already stays as it is."""
     return task_id if is_short_id(task_id) else _SHORT + hash_of(task_id).hex()

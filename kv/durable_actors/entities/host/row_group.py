@@ -41,6 +41,7 @@ from raft_actors.kv.durable_actors.entities.rows import (
 )
 from raft_actors.kv.durable_actors.errors import Interrupted, StateRejected
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 
 # A call begins no further row once it has reached one of these three limits.
 RUN_S_MAX: Final = 0.1
@@ -49,9 +50,12 @@ OUTPUT_BYTES_MAX: Final = 32 * 1024
 OUTGOING_MAX: Final = 100
 """For the number of messages and queue items, which all have to fit into one commit."""
 
-_Endings: TypeAlias = list[list[Any]]
+_Endings: TypeAlias = list[list[Any]] | bool | int | float | str | bytes | None
 """What the call returns and records: a list of each row's result or exception, and a list of the positions that have
-raised. Plain lists, because a class with `allow_pickle=False` can record nothing else."""
+raised. Plain lists, because a class with `allow_pickle=False` can record nothing else.
+
+If only one row has run, and has returned a scalar such as a number, the call returns just that scalar. The lists would
+have to be pickled twice, for the answer's copy and for the record."""
 
 
 async def run_rows(
@@ -60,7 +64,7 @@ async def run_rows(
     """Returns the outcomes of the first rows, and of at least one. The others have not run. Raises `Deactivated`."""
     group = _RowGroup(rows)
     try:
-        values, raised_positions = await activations.call(entity_id, call, ((), {}), adapt=group.as_method)
+        endings = await activations.call(entity_id, call, ((), {}), adapt=group.as_method)
     except Deactivated:
         raise
     except Exception as error:  # from the load or the commit, because the body returns its rows' exceptions
@@ -69,6 +73,9 @@ async def run_rows(
             return [RowFailure.of("not_applied", error, text)] * group.begun_count
         # An earlier attempt may have committed, and may have run more rows than this one.
         return [RowFailure.of("unknown", error, text)] * len(rows)
+    if not isinstance(endings, list):
+        return [endings]
+    values, raised_positions = endings
     outcomes: list[RowOutcome] = []
     for position, value in enumerate(values):
         if position in raised_positions:
@@ -106,7 +113,7 @@ class _RowGroup:
         self.begun_count = 0
         self.tracebacks: dict[int, str] = {}
         """By the position of each row that has raised."""
-        self._values: list[object] = []
+        self._values: list[Any] = []
         self._values_bytes = 0
 
     def as_method(self, method: Method) -> Method:
@@ -129,9 +136,10 @@ class _RowGroup:
                 self._capture_error(error)
             else:
                 self._capture(result)
-            if time.monotonic() >= until_s or not self._may_add_row(live):
+            is_last = self.begun_count == len(self._rows)
+            if is_last or time.monotonic() >= until_s or not self._may_add_row(live):
                 break
-        return [self._values, list(self.tracebacks)]
+        return self._endings()
 
     async def _run_first_row(self, actor: object) -> _Endings:
         """Runs only one row, because an async method may commit midway, and the record of such a commit does not say
@@ -146,6 +154,12 @@ class _RowGroup:
             self._capture_error(error)
         else:
             self._capture(result)
+        return self._endings()
+
+    def _endings(self) -> _Endings:
+        if len(self._values) == 1 and type(self._values[0]) in SCALARS:
+            scalar: _Endings = self._values[0]
+            return scalar
         return [self._values, list(self.tracebacks)]
 
     def _begin(self, actor: object) -> EntityObject:

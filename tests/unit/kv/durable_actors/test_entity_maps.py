@@ -110,6 +110,10 @@ class Diary:
     def echo(self, value: Any) -> Any:
         return value
 
+    def write_and_echo(self, line: Any) -> Any:
+        self.write(line)
+        return line
+
     def pop_from(self, values: list[int]) -> int:
         return values.pop()
 
@@ -142,6 +146,10 @@ class AsyncDiary(Diary):
         await asyncio.sleep(0)
         return self._write(line)
 
+    async def write_and_echo(self, line: Any) -> Any:
+        await self.write(line)
+        return line
+
     async def notify(self, names: list[str]) -> Any:
         return await kv.entities(type(self), "diaries").aio.map("write", names, [self.name] * len(names))
 
@@ -167,7 +175,7 @@ def failure_of(diaries: kv.types.Entities, ids: list[str], lines: list[Any]) -> 
     return raised.value
 
 
-def map_until_gate(diaries: kv.types.Entities, ids: list[str], lines: list[str], method: str = "write") -> Future[Any]:
+def map_until_gate(diaries: kv.types.Entities, ids: list[str], lines: list[Any], method: str = "write") -> Future[Any]:
     mapping = submit_once(lambda: diaries.map(method, ids, lines, return_exceptions=True, timeout_s=LONG_S))
     assert EVENTS["reached"].wait(LONG_S)
     return mapping
@@ -398,6 +406,19 @@ def test_rows_apply_once_and_in_order_through(
     assert isinstance(results.pop(4), LookupError)
     assert results == [[long], [long, "b"], ["wait"], ["wait", "c"], ["d"]]
     assert diaries.map("read", ["ann", "bob", "cy"]) == [[long, "b"], ["wait", "c"], ["d"]]
+
+
+@both_kinds
+def test_a_retry_gets_the_scalar_result_of_a_single_row_from_its_record(cls: type) -> None:
+    scalars = [None, False, 0, 2**70, 1.5, "", "é", b"bytes"]
+    ids = [f"user-{number}" for number in range(len(scalars))]
+    diaries = start(cls)
+    mapping = map_until_gate(diaries, [*ids, "bob"], [*scalars, "wait"], "write_and_echo")
+    until(lambda: list(the_host(diaries).host._open_counts) == ["bob"])
+    the_host(diaries).restart()
+    EVENTS["gate"].set()
+    assert repr(mapping.result(LONG_S)) == repr([*scalars, "wait"])  # `==` would take 0 for False
+    assert diaries.map("read", ids) == [[scalar] for scalar in scalars]
 
 
 def test_a_resumable_row_resumes_without_the_rows_before_it() -> None:
