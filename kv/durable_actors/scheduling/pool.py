@@ -39,7 +39,10 @@ class WorkerPool:
 
     The number of threads has no limit, because a job may wait for a later one, as when one object of the process calls
     another. But beyond `EAGER_THREADS`, a new thread begins only when no job has begun for `STALL_S`. So a burst of
-    10,000 short jobs does not start 10,000 threads."""
+    10,000 short jobs does not start 10,000 threads.
+
+    Idle threads wake up one after another: a thread that takes a job wakes the next if more jobs wait. So 64 jobs that
+    block get 64 threads, but a few threads run 64 short jobs, and the others do not compete for the GIL."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -47,6 +50,10 @@ class WorkerPool:
         self._thread_count = 0
         self._idle_count = 0
         """The threads without a job, including those that are starting."""
+        self._sleeping_count = 0
+        """The idle threads that are in `_sleep`."""
+        self._is_waking = False
+        """Whether a sleeping thread was notified, and none has left `_sleep` since."""
         self._has_spare = False
         """Whether there is a spare: a thread beyond `EAGER_THREADS` that takes no job until the pool stalls. There is
         at most one."""
@@ -68,8 +75,21 @@ class WorkerPool:
         with self._changed:
             self._grow_for(len(self._jobs) + 1)
             self._jobs.append((job, future))
-            self._changed.notify()
+            self._wake_one()
         return future
+
+    def _wake_one(self) -> None:
+        """Ensures that one sleeping thread, if there is any, will look at the jobs. The caller holds the lock."""
+        if self._sleeping_count and not self._is_waking:
+            self._changed.notify()
+            self._is_waking = True
+
+    def _sleep(self, timeout_s: float) -> None:
+        """The caller holds the lock, and must look at the jobs afterwards."""
+        self._sleeping_count += 1
+        self._changed.wait(timeout_s)
+        self._sleeping_count -= 1
+        self._is_waking = False
 
     def _grow_for(self, job_count: int) -> None:
         """Starts one thread if the idle threads are too few for this many waiting jobs. The caller holds the lock."""
@@ -102,12 +122,16 @@ class WorkerPool:
     def _next_job(self) -> _Job | None:
         """Waits for a job and returns it. Returns None if no job has come, and this thread has to end."""
         with self._changed:
-            self._changed.wait_for(lambda: self._jobs or not self._may_linger, IDLE_S)
+            until_s = time.monotonic() + IDLE_S
+            while not self._jobs and self._may_linger and time.monotonic() < until_s:
+                self._sleep(until_s - time.monotonic())
             self._idle_count -= 1
             if not self._jobs:
                 self._thread_count -= 1
                 return None
             job = self._jobs.popleft()
+            if self._jobs:
+                self._wake_one()
             self._last_begun_s = time.monotonic()
             with contextlib.suppress(RuntimeError):  # no thread can start, so the jobs wait for an existing one
                 self._grow_for(len(self._jobs))

@@ -39,6 +39,9 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Latch, open_all
 from raft_actors.kv.durable_actors.store import EncodedCommit
 
 GROUP_BYTES_MAX: Final = 1024 * 1024
+GATHERED_MAX: Final = 64
+"""A group commit waits for at most this many calls, though it takes all that are there. If it waited for all the rows
+that a map has in flight, the host would have nothing to run during the commit."""
 GAP_S_MAX: Final = 0.03
 """A host shares its callers with other hosts, so its calls arrive less evenly than those of one actor."""
 
@@ -111,7 +114,7 @@ class GroupCommitter:
             return
         with self._lock:
             self._gathering.note_duration(time.monotonic() - began_s)
-            self._gathering.expected_count = call_count + len(self._calls)
+            self._gathering.expected_count = min(call_count + len(self._calls), GATHERED_MAX)
         if committed.held:  # all conditions were true, so the group commit is applied
             latches: list[Latch] = []
             for committer, small in members.items():

@@ -555,6 +555,22 @@ def test_the_watchdog_skips_an_idle_object_only_after_it_has_stopped_its_times(m
     assert [warn.call_count, live.starters.call_count] == [0, 3]
 
 
+def test_a_burst_wakes_one_thread_and_jobs_that_wait_wake_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "IDLE_S", 10 * LONG_S)  # so that no timeout makes up for a lost wake-up
+    barrier = threading.Barrier(6, timeout=LONG_S)
+    threads = pool.WorkerPool()
+    notify = Mock(wraps=threads._changed.notify)
+    monkeypatch.setattr(threads._changed, "notify", notify)
+    for _ in range(3):  # the first burst starts the threads
+        notify.reset_mock()
+        with threads._changed:  # no thread takes a job before the burst is complete
+            jobs = [threads.submit(barrier.wait) for _ in range(6)]
+            assert notify.call_count <= 1
+        assert {job.result(LONG_S) for job in jobs} == set(range(6))
+        until(lambda: threads._sleeping_count == 6)
+    threads.stop_lingering()
+
+
 def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:
     gate, threads = threading.Event(), pool.WorkerPool()
     threads.stop_lingering()
@@ -797,6 +813,17 @@ async def test_the_commits_behind_an_outage_do_not_wait_for_each_other(
     together = threading.Barrier(2, timeout=LONG_S)
     faults = [down, *[lambda send: (together.wait(), send())[1]] * 2]
     assert sorted(map(str, await in_one_group(world, rig, await host_of_four(world), *faults)))[:2] == ["1", "1"]
+
+
+@on_a_loop
+async def test_a_group_commit_takes_all_waiting_calls_but_waits_for_a_limited_number(
+    world: World, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "GATHERED_MAX", 2)
+    host = await host_of_four(world)
+    await in_one_group(world, rig, host)
+    group: Any = host.shared.connection().group
+    assert (rig.write_count, group._gathering.expected_count) == (2, 2)
 
 
 @on_a_loop
