@@ -140,7 +140,7 @@ def _read_source(store: Client, key: str) -> _SourceState:
             with read_at_one_moment(store, keys.messages) as messages_read:
                 manifest, stored, write_number = read_state(store, key, with_records=True)
                 messages = messages_read.encoded_after(write_number)
-        except HistoryGone:
+        except HistoryGone:  # the store no longer has all changes of the messages since the read began
             attempts_left -= 1
             if not attempts_left:
                 raise
@@ -222,7 +222,11 @@ def _expiries_ms(store: Client, prefix: str, keys: list[str]) -> dict[str, int]:
 
 class _Copy(OutsideWriter):
     """One attempt to write a copy. Each `commit` of the base class compares the keys in `required_versions`, and raises
-    one of `INTERFERENCE` if another writer has changed them."""
+    one of `INTERFERENCE` if another writer has changed them.
+
+    The base class reads the target's `head` and `manifest` once, at its creation; None for a missing key. Its `mark`
+    writes the mark of step 3, and keeps that write in `mark_renewal`. The next commit then first waits for the
+    lease."""
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
@@ -306,7 +310,7 @@ class _Copy(OutsideWriter):
             except Conflict:
                 if not attempts_left:
                     raise
-        self.mark_renewal = {}
+        self.mark_renewal = {}  # tells `clean_up` that the mark is gone
 
     def _released_head(self) -> Changes:
         """Returns the write that *releases* the head key, if that key exists. The write removes any mark, and fails the
@@ -323,6 +327,8 @@ class _Copy(OutsideWriter):
         """Removes the subtrees that the manifest does not name."""
         keys = self.keys
         manifest = self._target_manifest
+        # Beside the subtrees, `keys.data` holds the guard key, the actor's warnings (`notes`), and the ids of a deleted
+        # entity's calls (`deleted`).
         kept: tuple[str, ...] = (keys.guard, keys.notes, keys.deleted)
         if manifest is not None:
             kept += (keys.prefix(manifest.attributes_subtree), keys.prefix(manifest.records_subtree))

@@ -64,6 +64,7 @@ class _Watch:
         self._check_background_work(live, now_s)
 
     def _check_long_calls(self, live: LiveObject, now_s: float) -> None:
+        """Warns of the calls that have run for `LONG_S` since their beginning or their last checkpoint."""
         running = [(call, call.checkpoint_count) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
@@ -71,14 +72,17 @@ class _Watch:
                 suspended.append(call)
             else:
                 _warn_of_long_call(call)
-        # An async call may be merely waiting. Only a dirty check can tell, so a timer runs one where the actor's code
-        # runs.
+        # An async call may be merely waiting. Only a dirty check can tell, so a timer without a delay runs one on the
+        # actor's event loop, or in a thread if the actor has no loop.
         if suspended:
             live.timers.run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
 
     def _check_background_work(self, live: LiveObject, now_s: float) -> None:
+        """Warns of the calls whose tasks or threads still run `LONG_S` after the call's end."""
         if hasattr(type(live.actor), "__setstate__"):
             return  # `__setstate__` runs after a crash, so the class may restart its tasks and threads there
+        # `starters`: the calls that have started the tasks and threads which use the object now. A call without a
+        # `method` is the constructor, a `kv.atomic` block or background work.
         ended = [call for call in live.starters() if call.method is not None and not call.is_open]
         for call in self._starters.overdue(ended, now_s):
             warn_once(
@@ -98,12 +102,13 @@ def _could_commit_sooner(call: ActorCall) -> bool:
 async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: CallWaiter) -> None:
     """Warns of those long async calls that have unsaved changes. A call that only waits has nothing to lose."""
     if not live.scheduler.mutex.try_acquire("the check for long calls"):
-        return
+        return  # a call that still runs is overdue again after `LONG_S`
     try:
         # In the middle of a body an attribute may hold what cannot be saved, and a warning must not fail the call.
+        # `as_holder` notes that this thread has the mutex, because a `__getstate__` may invoke the actor's methods.
         with live.scheduler.as_holder(), contextlib.suppress(Exception):
             live.queue_deferred()  # first the changes of calls that write-behind has already answered
-            live.try_find_changes()
+            live.try_find_changes()  # adds the changes and their authors to `live.unsent`, the next checkpoint
         for call in live.unsent.authors.intersection(calls):
             _warn_of_long_call(call)
     finally:

@@ -126,7 +126,10 @@ def write_atomically(
 ) -> None:
     """Commits changes of any size and the `outgoing` writes, all or nothing, provided that this process still owns the
     state. `outgoing`: the writes outside the state. `may_overdraw`: whether the commits may exceed the store's quota.
-    Raises `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
+    Raises `HeadChanged`, or an `OperationError` after which the change has not taken effect.
+
+    The committer and a start call this. `current`: makes single commits, each of which compares the head key. In
+    `changes`, the value `MISSING` removes a key."""
     if probing.probe is not None:  # only in a crash test, which kills the process just before or after a commit
         probing.probe.before_commit()
     _write(current, area, changes, outgoing, may_overdraw=may_overdraw)
@@ -154,14 +157,18 @@ def _write(
 def _commit_staged(
     current: CurrentInstance, area: StagingArea, changes: Changes, outgoing: Sequence[Outgoing], *, may_overdraw: bool
 ) -> Changes:
-    """Steps 1 and 2. Returns the staged keys."""
+    """Steps 1 and 2. Returns the staged keys.
+
+    An `Expiring` value has a time to live, and is written straight to its place. There are two kinds: an entity's
+    *record*, which lists committed calls, and a call's *result* that is too large for its record, and so has keys of
+    its own."""
     removals = [key for key, value in changes.items() if value is MISSING]
     results: Changes = {}
     with_marker: Changes = {}
     to_stage: Changes = {}
     for key, value in changes.items():
         if type(value) is Expiring and _is_result(current.keys, key):
-            # The results of calls need no staging: nobody reads a result until the record of its call is committed.
+            # The results of calls need no staging: no retry reads a result until the record of its call is committed.
             results[key] = value
         elif type(value) is Expiring or key == current.keys.manifest:
             # The manifest is not staged either, and neither are an entity's records, which expire. They are written in
@@ -175,6 +182,7 @@ def _commit_staged(
     # The last batch of step 1 shares its commit with the marker.
     last = batches.pop() if batches else {}
     # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
+    # `with_marker` is not counted, and has to fit into the margin of `COMMIT_KEYS_MAX`.
     spare_key_count = max(0, COMMIT_KEYS_MAX - len(last) - len(outgoing))
     early_removals = dict.fromkeys(removals[:spare_key_count], MISSING)
     written: list[str] = []
@@ -183,9 +191,9 @@ def _commit_staged(
             current.write(batch, may_overdraw=may_overdraw)
             written.extend(batch.keys())
         current.write({**last, **early_removals, **with_marker, area.marker: True}, outgoing, may_overdraw=may_overdraw)
-    except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
+    except OUTAGES:  # no usable answer: nothing more is written before the next load, which deals with the staged keys
         raise
-    except OperationError:
+    except OperationError:  # the store has rejected a commit
         _remove(current, written)
         raise
     return staged | {area.marker: True}
@@ -210,7 +218,9 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
 
 
 def _write_batch(current: CurrentInstance, batch: Changes, outage: OutageWait) -> None:
-    """Makes one commit of step 3. The change has already taken effect, so no error may report "not done"."""
+    """Makes one commit of step 3. The change has already taken effect, so no error may report "not done".
+
+    An outage is waited out. Any other failure forces a load, which finishes step 3."""
     while True:
         try:
             current.write(batch)

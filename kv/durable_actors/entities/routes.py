@@ -224,7 +224,9 @@ class CollectionRoute(ABC):
         host = self.host_of(plan, entity_id)
         is_stream = plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
-        if plan.is_async and plan.max_pending_calls < 0:  # such calls are neither ordered nor counted
+        if (
+            plan.is_async and plan.max_pending_calls < 0
+        ):  # -1 means no limit: such calls are neither ordered nor counted
             return envelope.send(host, arguments, is_stream=is_stream)
         caller = calling_entity()
         with self._lock:
@@ -316,8 +318,8 @@ class CollectionRoute(ABC):
         hosts = plan.newest_hosts()
         listeners = list(hosts)
         if old is not None and old.deployment != plan.deployment:
-            # This is a user's deployment. The old host 0 must not begin a relocation meanwhile, which could hold the
-            # very resources that the new hosts wait for.
+            # This is a user's deployment, because a relocation keeps `deployment`. The old host 0 must not begin a
+            # relocation meanwhile, which could hold the very resources that the new hosts wait for.
             listeners.append(HostId(old.generation, 0))
         with self._sending_heartbeats(listeners):
             try:

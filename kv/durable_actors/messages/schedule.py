@@ -174,7 +174,10 @@ class Schedule:
 
     def put(self, key: str, version: int, stored: StoredMessage, now_ms: int, *, skips_pause: bool = False) -> None:
         """Adds a message, in place of any earlier one with this key. A message that has run without success pauses
-        first, twice as long after each attempt. `skips_pause` makes such a message due now."""
+        first, twice as long after each attempt. `skips_pause` makes such a message due now.
+
+        The dispatcher sets `skips_pause` for the messages that a new watch finds, because a restart or a deployment may
+        have fixed the method."""
         if key in self._stored and self._stored[key].message.version == version:
             return
         self.remove(key)

@@ -28,6 +28,7 @@ def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
     as it is: Ray may have a serializer for it.
 
     `new_file`: the class of the buffer, which may limit the pickle's size (arguments.py)."""
+    # The pickler asks the reducer how to pickle an object. `NotImplemented` leaves the object to the ordinary rules.
     for reducer in (_reduce_shared, _reduce_without_rules):
         token = _SHARED.set(([], set()))
         try:

@@ -140,6 +140,7 @@ def _delete(store: Client, writer: OutsideWriter) -> None:
         while page := _first_keys(store, prefix):
             # The page may hold keys that `copy_durable` is writing into this state. Each commit of that copy compares
             # the guard key, so removing the guard key keeps the copy from completing with keys missing.
+            # `mark_renewal` writes the mark again, so that other processes do not take the mark for abandoned.
             writer.commit(dict.fromkeys([*page, keys.guard], MISSING) | writer.mark_renewal)
     writer.commit({keys.head: MISSING, keys.manifest: MISSING})
 

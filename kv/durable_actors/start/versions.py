@@ -123,6 +123,8 @@ class CreatedState:
 
 
 def _fingerprint(value: object, own_store: OwnStore | None) -> str:
+    """Returns the value's entry for `initial`. "" stands for an unknown value, which never counts as different.
+    `own_store`: the object's own store, whose handles are hashed without the store's name."""
     # Each `__init__` makes a different placement group. With a fingerprint, a start would wrongly warn that it ignores
     # the new value of `__init__`.
     if kind_of(value) is TypeKind.PLACEMENT_GROUP:
@@ -146,6 +148,7 @@ def fit(
     # 1.0.0), and an empty pool of child actors (release 1.1.0).
     saved = {name: value for name, value in saved.items() if not created.resource_attributes.is_unsaved(name, value)}
     for name, value in created.attributes.items():
+        # `PLAIN`: dict for a `Table`; list and deque for a `List`.
         if created.converts(name, manifest) and isinstance(saved.get(name), PLAIN[type(value)]):
             saved[name] = _converted(name, saved, value, actor)
     # A nested container is not converted, and only causes a warning. Each place begins with its attribute's name.

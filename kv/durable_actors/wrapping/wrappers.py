@@ -17,6 +17,8 @@ The file has two halves:
 - When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
   This *instance* runs the calls, and builds a new inner object at each load. `_new_instance` gives the instance the
   features that calls/ must not import: `kv.send` and write-behind.
+
+Each wrapper has the attribute `WRAPPED`, which holds its `Method`: the user's function with its decorators' options.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 def make_durable(cls: type, settings: DurableSettings) -> None:
     """Wraps the methods of the class, and of its future subclasses. Raises `ConfigError` if it cannot be saved."""
-    if not hasattr(cls, SETTINGS):
+    if not hasattr(cls, SETTINGS):  # otherwise the class has the hook already, as from a durable base
         _extend_to_subclasses(cls)
     setattr(cls, SETTINGS, settings)
     _wrap_methods(cls)
@@ -110,13 +112,16 @@ def _adapt_subclass(cls: Any) -> None:
 
     - The class of the object that `ray.remote` returns, whose `.remote()` creates actors.
     - A subclass that the user has written.
-    - The subclass that Ray instantiates in the actor's process."""
+    - The subclass that Ray instantiates in the actor's process.
+
+    From Ray's subclass, ray_methods.py derives one more class, for the facade. That class takes none of the branches.
+    """
     if ray_process.is_actor_factory(cls):
-        creation.adapt_factory(cls)
+        creation.adapt_factory(cls)  # routes `.remote()` through process/creation.py
         _copy_signatures(cls)
     elif not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
-    elif ray_internals.users_class(cls) is not cls:  # and not the facade's class, which derives from Ray's subclass
+    elif ray_internals.users_class(cls) is not cls:
         ray_methods.adapt(cls, is_async=is_async_class(cls))
         creation.hook_default_retries(cls)
 
@@ -164,7 +169,7 @@ def _wrap_methods(cls: type[Any]) -> None:
     """Replaces `__init__`, `__del__` and each method that can be a call, including inherited ones, by a wrapper."""
     _require_saveable(cls)
     _replace_descriptors(cls)
-    creation.hook_default_retries(cls)
+    creation.hook_default_retries(cls)  # by default, Ray then retries a call after any number of crashes
     finalizer = getattr(cls, "__del__", None)
     is_unwrapped = inspect.isfunction(finalizer) and not hasattr(finalizer, WRAPPED)
     if is_unwrapped and not inspect.iscoroutinefunction(finalizer):
@@ -181,6 +186,7 @@ def _wrap_method(cls: type, name: str, present: Callable[..., Any]) -> None:
     Suppose that the durable class `Counter` inherits `add` from a plain `Base`, which must stay unchanged. `Base.add`
     is the *definition*. `Counter` gets a wrapper around a *forwarder*: a function that only calls `super().add`."""
     definition = _definition(cls, name)
+    # A forwarder's wrapper names its definition in `FORWARDS`. Any other wrapper is itself what `_definition` finds.
     if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
         return  # the class has a wrapper of this very definition already
     is_inherited = vars(cls).get(name) is not definition
@@ -328,7 +334,7 @@ async def _start(
         init=init,
         args=args,
         kwargs=kwargs,
-        preset=all_attributes(facade),
+        preset=all_attributes(facade),  # what the object has before `__init__`, as from `__new__`
         key=chosen_key(settings, process, args, kwargs),
     )
     reference = _track_facade(facade)
@@ -353,13 +359,13 @@ def choose_process(facade: object) -> Process:
     Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
     without a `key=` that are created inside Ray tasks would all share one state."""
     cls = type(facade)
-    if not ray_internals.is_actor_class(cls):
+    if not ray_internals.is_actor_class(cls):  # an ordinary object, as from `Counter()`
         if getattr(cls, SETTINGS).key is None:
             libraries.require_driver(cls)
         return LocalProcess(key=cls.__name__)
     if not ray_internals.is_own_actor(facade):
         return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own
-    libraries.require_no_deployment_actor(cls)
+    libraries.require_no_deployment_actor(cls)  # a deployment of Ray Serve, and not of entities
     return ray_process.RayProcess()
 
 
@@ -387,6 +393,8 @@ def _new_instance(
 
     `share_attributes`: gives the facade the `__dict__` and the slots of each new inner object."""
     class_name = construction.cls.__name__
+    # Delivers the messages that the actor sends to itself. Its hooks below add the timers of `__init__`, and start the
+    # dispatcher when one is needed.
     messages = OwnMessages(is_on_ray=process.has_own_process)
     history = CrashHistory(process, class_name, is_async=construction.is_async)
 
@@ -420,7 +428,8 @@ def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
     @functools.wraps(function)
     def finalize(self: Any) -> None:
         attributes = getattr(self, "__dict__", {})
-        DEACTIVATED.pop(id(self), None)  # the finalizer may invoke `self.close()`
+        # The methods of a deactivated entity's object raise. Allow them again: `__del__` may invoke `self.close()`.
+        DEACTIVATED.pop(id(self), None)
         if not attributes.get(FINALIZED):
             function(self)
             attributes[FINALIZED] = True

@@ -7,6 +7,10 @@ that entity. The host runs each envelope as one durable call, and may stop after
 
 One rule keeps the order: an entity is in at most one open piece. Suppose that Ann has the rows 0, 4 and 7, and the host
 answers 0 and 4. Only that answer makes row 7 *ready* for a later piece.
+
+A row's status is "not_applied" until the row is sent, and "unknown" while its piece is open. The host then reports
+"answered" or "raised" for the method's result or exception, or one of the first two statuses if the load or the commit
+has failed.
 """
 
 from __future__ import annotations
@@ -76,6 +80,7 @@ class MapSender:
     """The plan by which `_ready` is divided."""
 
     def __init__(self, route: CollectionRoute, method: str, ids: Sequence[str], columns: Sequence[list[Any]]) -> None:
+        """`ids`: each row's entity. `columns`: one list for each argument of the method, with each row's value."""
         self.statuses: Final[list[RowStatus]] = ["not_applied"] * len(ids)
         self.results: Final[list[Any]] = [None] * len(ids)
         self.ended_count = 0
@@ -89,7 +94,9 @@ class MapSender:
         self._ids = ids
         self._columns = columns
         self._callers = present_callers()
+        """The ids of the entities' calls that have led to this map, for the envelopes (entities/present_call.py)."""
         self._calling_entity = calling_entity()
+        """The key of the entity that has called `map`, if any. The route keeps each caller's calls in order."""
         self._next_row = array("q", [_NO_ROW]) * len(ids)
         """For each row, the position of the same entity's next row."""
         self._ready: list[deque[int]] = []
@@ -142,7 +149,7 @@ class MapSender:
             else:
                 first_rows.append(position)
             last_rows[entity_id] = position
-        self._ready = [first_rows]
+        self._ready = [first_rows]  # as if for one host, until `_divide_ready_rows`
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
@@ -161,6 +168,7 @@ class MapSender:
             )
 
     def _send_ready_rows(self, plan: CollectionPlan) -> None:
+        """Sends each host pieces, until the host has no ready row, or `OPEN_PIECES_MAX` open pieces."""
         self._plan = plan
         if len(self._ready) != plan.hosts:
             self._divide_ready_rows(plan)
@@ -171,7 +179,7 @@ class MapSender:
                 piece = _Piece(host_index)
                 while ready and len(piece.rows) < PIECE_ENTITIES_MAX and not piece.is_full:
                     self._add_rows(piece, ready.popleft())
-                if piece.rows:
+                if piece.rows:  # empty if none of its rows could be pickled
                     self._send(piece, host)
                     open_counts[host_index] += 1
 
@@ -185,6 +193,7 @@ class MapSender:
     def _add_rows(self, piece: _Piece, position: int) -> None:
         """Adds one entity's rows from this position on, as far as they fit."""
         entity_id = self._ids[position]
+        # Only an ordinary method (kind "call") of a sync class gets several rows in one envelope, and so in one commit.
         shares_commits = not self._plan.is_async and self._plan.methods[self._method] == "call"
         rows_max = self._rows_max.pop(entity_id, ENTITY_ROWS_MAX)
         if not shares_commits:
@@ -194,7 +203,9 @@ class MapSender:
             try:
                 rows[position] = [pack(column[position]) for column in self._columns]
             except Exception as cause:  # the value's own methods may raise anything
-                if rows:  # the earlier rows may be sent again, and this row would then be rejected twice
+                # Reject a row only when it is the entity's first. Suppose that row 7 were rejected now, and the host
+                # ran only the first of the rows 0 and 4. The next piece would begin at 4, and reject 7 again.
+                if rows:
                     break
                 self._reject_row(position, cause)
             else:
@@ -217,6 +228,7 @@ class MapSender:
         sent_s = time_of_day_ms(self._route.store) / 1000
         envelopes = []
         for entity_id, rows in piece.rows.items():
+            # This caller's unfinished calls of the entity, for which the host waits before it runs the rows.
             earlier = self._route.admit_call(self._plan, host, self._calling_entity, entity_id)
             envelopes.append(
                 CallEnvelope(entity_id, self._method, sent_s, earlier, callers=self._callers, rows=list(rows.values()))
@@ -234,6 +246,8 @@ class MapSender:
     # -- receiving ----------------------------------------------------------------------------------------------------
 
     def _receive(self, answer: Future[list[list[RowOutcome]]]) -> None:
+        """Notes the outcomes of a piece that has ended, and makes its entities' next rows ready. The host answers at
+        least one row of each entity. If the whole Ray call has failed, its rows stay unknown."""
         piece = self._open.pop(answer)
         try:
             outcomes_by_entity = answer.result()
@@ -256,6 +270,7 @@ class MapSender:
                 self._rows_max[entity_id] = min(2 * len(outcomes), ENTITY_ROWS_MAX)
 
     def _note_outcome(self, position: int, outcome: RowOutcome) -> None:
+        """Sets a row's status and result. `outcome`: the packed result, or a `RowFailure` with the packed exception."""
         status: RowStatus = "answered"
         traceback = ""
         if isinstance(outcome, RowFailure):
@@ -263,7 +278,7 @@ class MapSender:
         try:
             value = unpack(outcome)
         except Exception as cause:  # as for a class that only the hosts can import
-            value = cannot_travel(cause)
+            value = cannot_travel(cause)  # an error in place of the value
             if status == "answered":
                 status = "raised"
         if traceback:

@@ -54,6 +54,7 @@ class Arrival:
         try:
             yield call
         except Deactivated as ended:
+            # `has_begun`: the user's method has begun in this try. Otherwise another try is always safe.
             if call.has_begun and (ended.cause is Cause.DELETED or spare is None):
                 what = "was deleted" if ended.cause is Cause.DELETED else "has left its host"
                 raise Interrupted(

@@ -92,10 +92,19 @@ def _size_bytes(endings: Mapping[str, RecordedEnding]) -> int:
 
 
 class ExpiringCalls(RememberedCalls):
-    """The endings of an entity's committed calls, by id. Not thread-safe."""
+    """The endings of an entity's committed calls, by id. Not thread-safe.
+
+    The base class keeps the records, which are numbered in the order of their commits. Before each commit, `prepare`
+    returns an update with the writes (`changes`), the new records (`added`) and the old records to remove
+    (`forgotten`). `apply` follows only if the commit succeeds.
+
+    Three clocks occur. The horizon and the commits' times are seconds since 1970. `now_s` is monotonic. A name with
+    `_ms` is an *age* of the state, by which the base class times its records; `_start_ms` is the age at this load."""
 
     _DROPS_ONCE_RESULTS_LAST = True
+    """When the stored results exceed `keep_bytes`, those of `kv.once` calls are dropped last."""
     _AGES_WHILE_INACTIVE = True
+    """The time between the last commit and the load counts as age."""
 
     def __init__(
         self,
@@ -128,7 +137,7 @@ class ExpiringCalls(RememberedCalls):
         """The newest record that expires, to which the next commit may add its calls."""
         records = {}
         for path, value in stored.items():
-            if path.startswith(DELETED):
+            if path.startswith(DELETED):  # a tombstone
                 self._tombstone_hashes.update(hashes_in(value))
             else:
                 records[path] = value
@@ -203,13 +212,17 @@ class ExpiringCalls(RememberedCalls):
     # -- where an entity differs from a durable actor -----------------------------------------------------------------
 
     def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
+        """Decodes a record during the load, and shortens the whole task ids of release 2.0.0."""
         record = super()._decode(name, stored)
         return record._replace(endings=_with_short_ids(record.endings))
 
     def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
+        """Returns where a result is stored that is too large for its record. Only a task id is short, so a `kv.once`
+        call gets the path of the base class."""
         return result_stem(call_id) if is_short_id(call_id) else super()._result_stem(record, position, call_id)
 
     def _result_ttl_s(self) -> float:
+        """Returns the time to live of a result that has keys of its own."""
         return RECORD_TTL_S
 
     def _group_into_records(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
@@ -230,7 +243,9 @@ class ExpiringCalls(RememberedCalls):
 
     def _keep(self, record: CallsRecord, until_ms: float) -> None:
         """Decides how long a record stays in memory: a record of `kv.once` calls as in the base class, a lone partial
-        ending until its call's next ending, and any other record for `RECORD_TTL_S`."""
+        ending until its call's next ending, and any other record for `RECORD_TTL_S`.
+
+        The base class calls this for each record that is loaded or committed, and proposes the age `until_ms`."""
         (call_id, ending), *others = record.endings.items()
         if any(map(_is_once_call, record.endings.values())):
             super()._keep(record, until_ms)

@@ -61,9 +61,13 @@ have to be pickled twice, for the answer's copy and for the record."""
 async def run_rows(
     activations: Activations, entity_id: str, call: EntityCall, rows: Sequence[PackedRow]
 ) -> list[RowOutcome]:
-    """Returns the outcomes of the first rows, and of at least one. The others have not run. Raises `Deactivated`."""
+    """Returns the outcomes of the first rows, and of at least one. The others have not run. Raises `Deactivated`.
+
+    The host calls this for each envelope of a map. `Deactivated` means that the activation has ended during the call,
+    which the host may then try again."""
     group = _RowGroup(rows)
     try:
+        # The call has no arguments, because `group` holds the rows. `adapt` replaces the user's method by the body.
         endings = await activations.call(entity_id, call, ((), {}), adapt=group.as_method)
     except Deactivated:
         raise
@@ -73,7 +77,7 @@ async def run_rows(
             return [RowFailure.of("not_applied", error, text)] * group.begun_count
         # An earlier attempt may have committed, and may have run more rows than this one.
         return [RowFailure.of("unknown", error, text)] * len(rows)
-    if not isinstance(endings, list):
+    if not isinstance(endings, list):  # the scalar result of a single row
         return [endings]
     values, raised_positions = endings
     outcomes: list[RowOutcome] = []
@@ -104,6 +108,7 @@ class _RowGroup:
     """The body of the call. It runs again from the first row if another call's failed commit has undone it."""
 
     _method: Method
+    """The user's method, which `as_method` notes before the body runs."""
 
     def __init__(self, rows: Sequence[PackedRow]) -> None:
         self._rows = rows
@@ -117,13 +122,17 @@ class _RowGroup:
         self._values_bytes = 0
 
     def as_method(self, method: Method) -> Method:
-        """Returns the method that runs in place of the user's. The call has the id of its Ray task even with `kv.once`,
-        whose ids are checked row by row, as for a method that another method invokes."""
+        """Returns the method that runs in place of the user's.
+
+        With `kv.once`, each row has its own id, which `nested` checks. So the call as a whole is identified by its Ray
+        task (`once_by=None`). `is_exclusive` keeps the other effect of `kv.once`: all changes are committed
+        together."""
         self._method = method
         body = self._run_first_row if method.is_async else self._run_rows
         return replace(method, function=body, once_by=None, is_exclusive=method.is_all_or_nothing)
 
     def _run_rows(self, actor: object) -> _Endings:
+        """The body for a sync method. `nested` runs each row as a part of this call, like `self.credit(...)`."""
         live = self._begin(actor)
         until_s = time.monotonic() + RUN_S_MAX
         for row in self._rows:
@@ -163,6 +172,7 @@ class _RowGroup:
         return [self._values, list(self.tracebacks)]
 
     def _begin(self, actor: object) -> EntityObject:
+        """Forgets any earlier run of the body, and returns the entity's `LiveObject`."""
         self._reset()
         live = live_object_of(actor)
         if not isinstance(live, EntityObject):  # the host has dropped the object since the call began
@@ -173,7 +183,7 @@ class _RowGroup:
         # A resumable call would begin at its first row again. And a deletion would erase the later rows' changes.
         if self._method.is_resumable or live.is_deletion_pending or live.is_discarded:
             return False
-        outgoing = live.unsent.outgoing
+        outgoing = live.unsent.outgoing  # those of the next checkpoint; a write that frees space has a negative size
         output_bytes = self._values_bytes + sum(abs(item.size_bytes) for item in outgoing)
         return len(outgoing) < OUTGOING_MAX and output_bytes < OUTPUT_BYTES_MAX
 
@@ -193,7 +203,11 @@ class _RowGroup:
 
 
 def _undo_if_needed(live: EntityObject, error: Exception) -> bool:
-    """Returns whether the whole call is undone. If a transfer cannot send its credit, its debit must not stay."""
+    """Returns whether the whole call is undone, after a row has raised `error`.
+
+    A row that raises normally keeps its changes. But suppose that a transfer makes its debit, and the `kv.send` of its
+    credit raises: an *outgoing error*. The debit must not stay, so `undo` discards the object if the call has changed
+    anything. The committer of a discarded object is closed."""
     if live.is_outgoing_error(error):
         live.undo(live.scheduler.call, error)
     return live.committer.is_closed

@@ -58,7 +58,11 @@ class ListItems:
     For example, each step of a replay buffer shares an array with the next step, so two references to
     that array come from the steps. A third one belongs to a task, a thread or an attribute, which may change the array.
     If two items share a dict, then the dict's reference to a list inside is one reference, although both items contain
-    that dict."""
+    that dict.
+
+    In each dirty check, entries.py first asks `unchanged`. It compares the remaining items in full, and calls
+    `count_references` for each. `with_changed_sharing` and `sharers` name further items to compare. Finally `update`
+    keeps the counts, and `is_held` says which items the next dirty check has to compare again."""
 
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
@@ -71,9 +75,10 @@ class ListItems:
     def count_references(self, item: Any) -> ReferenceCounts:
         """Counts the references to those mutable parts of the item to which something outside the item refers."""
         try:
-            if _classes_if_unshared([item]):
+            if _classes_if_unshared([item]):  # the quick search has shown that no part has a second holder
                 return {}
             parts, from_inside = _visible_parts(item, self._codec.actor)
+            # `outside_references` is Python's reference count without the reference from `parts`.
             # No variable may hold a part here, or it would be counted. Weak holders count as one reference.
             totals = {
                 part_id: cpython.outside_references(parts, part_id) + int(has_weak_holder(parts[part_id], self._codec))
@@ -131,7 +136,9 @@ class ListItems:
     def unchanged(self, items: Mapping[Any, Any], keys: Iterable[Any], saved: Mapping[Any, Any]) -> set[Any]:
         """Returns those of the keys whose items still pickle to the bytes in `saved`, and to which nothing else refers,
         at any depth. No attribute holds such an item, and it cannot change until code reads it from the list again. In
-        any doubt an item is left out of the result, and entries.py then compares it in full."""
+        any doubt an item is left out of the result, and entries.py then compares it in full.
+
+        `items`: all items of the list, by key. `saved`: their pickles as of the last dirty check."""
         with contextlib.suppress(Exception):  # a thread may have removed an item, and pickling may raise anything
             # Look for holders first, or a thread could change an item after its pickling and then drop its reference.
             # There may be many items, so `map` and its kin take the place of loops in Python.
@@ -145,6 +152,7 @@ class ListItems:
                 # The saved bytes of a pickled entry begin with the byte `OPAQUE`.
                 pickles = zip(unheld_keys, map(pickle.dumps, values, repeat(pickle.HIGHEST_PROTOCOL)), strict=True)
                 return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
+            # Other classes need the codec, which pickles by the rules for a durable state.
             earlier = [saved[key].pieces for key in unheld_keys]
             is_unchanged = map(same_bytes, self._codec.encode_each(values, earlier), earlier)
             return set(compress(unheld_keys, is_unchanged))
@@ -156,7 +164,11 @@ def _classes_if_unshared(values: list[Any]) -> set[type] | None:
     other than the one object that contains it.
 
     A constant with several holders is harmless, and its inside is not searched. It adds `object` to the classes, so
-    that `unchanged` does not take the values for plain built-in data."""
+    that `unchanged` does not take the values for plain built-in data.
+
+    The search descends one level at a time, by `gc.get_referents`. For `[{"chunks": chunks}]`, the first level is the
+    dict, and the second is `chunks`. If a task holds `chunks` too, that list has two references, and the result is
+    None."""
     level = values
     classes = set[type]()
     while level:
@@ -191,6 +203,7 @@ def _visible_parts(item: Any, actor: object) -> tuple[dict[int, Any], dict[int, 
     """Returns the item's saved parts, and how often each object in the item refers to each part, all by id. A reference
     that the garbage collector cannot see, as from a view to its base, is not followed."""
     saved = saved_parts([item], skipped=[actor])
+    # The parts to count and to look inside. `NO_STATE`: constants, classes and objects of the process, such as loggers.
     entered = {id(part) for part in saved.values() if kind_of(part) not in NO_STATE and type(part) is not FunctionType}
     parts: dict[int, object] = {}
     from_inside = defaultdict[int, Counter[int]](Counter)

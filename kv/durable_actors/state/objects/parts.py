@@ -6,6 +6,8 @@ attribute also refers to `tags`, a restart would separate the two. There are two
 - `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo,
   in which a pickler lists the objects that it has written.
 - `reachable` finds everything that the value refers to, whether or not that can be pickled.
+
+Both treat an object by its *kind*, which kinds.py looks up from the object's class.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, Type
 _OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
 
 _SEPARATE_TABLES: Final[ContextVar[Container[int]]] = ContextVar("tables whose entries are no parts")
+"""Passes `separate_tables` from `_search` to `_reduce_to_parts`, which the pickler calls with only a value."""
 
 
 def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int] = ()) -> dict[int, Any]:
@@ -105,31 +108,35 @@ def _reduce_to_parts(value: Any) -> Any:
     kind = kind_of(value)
     if value is object:  # the dummy's own class, which the pickler meets in the reductions below
         return NotImplemented
+    # Even independent pandas frames share internal objects, so a frame's inside would show false sharing.
     if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
         return object, ()
-    if kind is TypeKind.THREAD:
+    if kind is TypeKind.THREAD:  # only the attributes that the user's code has added to the thread
         return object, (), cpython.added_attributes(value)
+    # Running work, such as a task or an executor, ends with the process, and what it refers to is not saved.
     if kind in RESOURCES or kind is TypeKind.GENERATOR or (kind is TypeKind.FUTURE and not value.done()):
         return object, ()
-    if kind is TypeKind.THREAD_SIGNAL:
+    if kind is TypeKind.THREAD_SIGNAL:  # a `threading.Event` or a `queue.Queue`
         items = vars(value).get("queue")
         if type(items) is deque:
             return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
-    if type(value) is List:
+    if type(value) is List:  # a `kv.List` keeps its items in a table
         return object, (), [value._table]
     if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
         return object, (), [entry for entry in value._entries.copy().values() if type(entry) is not UnreadEntry]
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # a global function is code, not state
         return object, ()
+    # `FROZEN`: tuples, frozen dataclasses and functions. Their parts are their contents, unless the class's own pickle
+    # methods choose what is saved.
     if kind is TypeKind.FROZEN_STRUCT and _has_own_pickle(type(value)) and not is_constant(value):
         return NotImplemented
     if kind in FROZEN:
         return object, (), list(contents(value))
-    if kind is TypeKind.DICT_VIEW or type(value) is CellType:
+    if kind is TypeKind.DICT_VIEW or type(value) is CellType:  # these lead to a dict, or to a closure's variable
         return object, (), cpython.referents(value)
     if kind is TypeKind.ARRAY:
         return object, (), _parts_of_array(value)
-    if kind is TypeKind.PRIMITIVE:
+    if kind is TypeKind.PRIMITIVE:  # a lock, a semaphore, or an event or queue of asyncio, without its waiters
         return PrimitiveReducer().reduce(value)
     return NotImplemented
 
@@ -175,11 +182,11 @@ def reachable(
         is_ours = kind is not TypeKind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
         if cls in leaves or kind in NO_STATE or is_ours:
             continue
-        if cls is FunctionType:
+        if cls is FunctionType:  # its referents would include the module's globals
             pending += (obj.__closure__, obj.__defaults__, obj.__kwdefaults__)
         elif kind is TypeKind.FROZEN_STRUCT:
             pending += contents(obj)
-        elif kind is TypeKind.ARRAY:
+        elif kind is TypeKind.ARRAY:  # the garbage collector does not see a view's reference to its base
             pending.append(obj.base)
         else:
             pending += islice(cpython.referents(obj), limit)

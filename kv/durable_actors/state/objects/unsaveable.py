@@ -20,7 +20,10 @@ _TRANSIENT_LOSES: Final = (
 
 
 class Unsaveable(Exception):
-    """A value cannot be pickled, or its pickle cannot be loaded."""
+    """A value cannot be pickled, or its pickle cannot be loaded.
+
+    A cause of the class `Rejected` has a reason in the library's own words, and can give `advice`. Without advice,
+    `cannot_be_saved` chooses a general cure."""
 
     def __init__(self, position: int, cause: Exception) -> None:
         self.position = position

@@ -38,7 +38,9 @@ def watch(watched: Watched, obj: Any) -> Any:
 
 def warn_of_removed(watched: Watched) -> None:
     """Warns of each attribute that a watched object has lost, unless the attribute may be a cache: a private attribute,
-    or one that the class defines too, as a cached property does."""
+    or one that the class defines too, as a cached property does.
+
+    `is_compared` is False if the user has silenced the warnings about the class's pickle."""
     for cls, attributes, names in watched:
         for name in names.difference(attributes):
             if not str(name).startswith("_") and name not in dir(cls) and type_rules.is_compared(cls):

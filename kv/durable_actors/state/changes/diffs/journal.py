@@ -32,7 +32,9 @@ in the pickles before it, and a load has to read them with one unpickler."""
 
 
 class DiffJournal:
-    """The journal as of the last dirty check."""
+    """The journal as of the last dirty check.
+
+    No method calls the store. A method with `changes` adds its writes to that dict, for the next commit."""
 
     def __init__(self, path: str, base_bytes: int = 0, segments: Sequence[bytes] = ()) -> None:
         """`path` and `base_bytes`: where the base is stored, and its size. `segments`: the journal's stored segments.
