@@ -224,9 +224,7 @@ class CollectionRoute(ABC):
         host = self.host_of(plan, entity_id)
         is_stream = plan.methods[method] == "stream"
         envelope = CallEnvelope(entity_id, method, time_of_day_ms(self.store) / 1000, callers=present_callers())
-        if (
-            plan.is_async and plan.max_pending_calls < 0
-        ):  # -1 means no limit: such calls are neither ordered nor counted
+        if plan.is_async and plan.max_pending_calls < 0:  # no limit, so the calls are neither ordered nor counted
             return envelope.send(host, arguments, is_stream=is_stream)
         caller = calling_entity()
         with self._lock:
