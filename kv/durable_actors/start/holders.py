@@ -100,7 +100,7 @@ class HolderSearch:
         if not any(map(can_be_replaced, parts.values())):
             return
         # This compares reference counts, so it comes before anything that adds references to the parts.
-        in_callbacks = _parts_held_by_callbacks(actor, replaced, parts, self._arguments)
+        in_callbacks = _parts_held_by_callbacks(actor, replaced, parts, self._arguments, in_place_ids)
         for holder, objects in [*self._known_holders(saved), (_CALLBACK, in_callbacks)]:
             for part in reachable(objects, actor, skipped=in_place_ids):
                 if id(part) in parts and can_be_replaced(part):
@@ -160,7 +160,7 @@ def _values_in_init_closures(cls: type) -> list[Any]:
 
 
 def _parts_held_by_callbacks(
-    actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]
+    actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any], in_place_ids: set[int]
 ) -> list[Any]:
     """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
 
@@ -174,6 +174,7 @@ def _parts_held_by_callbacks(
     attribute_ids = set(map(id, created.values()))
     argument_ids = set(map(id, arguments))
     referenced_ids = _ids_referenced_from_outside(actor, created, parts) - argument_ids
+    referenced_ids -= in_place_ids  # a callback may keep those, so they are not worth a search
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
     if referenced_ids - attribute_ids:
         ids_in_arguments = set(map(id, reachable(arguments, leaves=_CALLBACKS)))

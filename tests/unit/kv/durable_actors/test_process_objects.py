@@ -23,10 +23,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv import cpython
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
@@ -125,6 +127,15 @@ class Expiring(OrderedDict[str, int]):
 
 
 REGISTRY: list[Any] = []
+
+
+@pytest.mark.parametrize("primitive", [threading.Lock, threading.Event, queue.Queue])
+def test_a_primitive_makes_no_load_search_the_whole_process(primitive: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a host, each search would visit all other entities."""
+    monkeypatch.setattr(cpython, "all_objects", search := Mock(return_value=[]))
+    for _ in range(2):
+        start(lambda _: {"primitive": primitive(), "items": []})
+    search.assert_not_called()
 
 
 def test_an_attributes_own_callback_is_no_holder_unless_it_is_registered_outside() -> None:
