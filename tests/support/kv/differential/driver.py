@@ -11,7 +11,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import gc
 import inspect
+import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -447,8 +449,13 @@ def _driving(driver: Driver) -> Iterator[None]:
         yield
 
 
+_SCRIPT_NUMBERS = itertools.count(1)
+
+
 def history_of(subject: Subject, script: Sequence[Step], seen: Counter[str], cls: type | None = None) -> list[Epoch]:
     """Runs the script on the subject's durable class, or on `cls`. `seen` counts what has happened."""
+    if next(_SCRIPT_NUMBERS) % 10 == 0:
+        gc.collect()  # a start may search all objects, also the garbage of earlier scripts
     driver = Driver(subject, cls or subject.durable(), seen)
     with _driving(driver):
         driver.run(script)

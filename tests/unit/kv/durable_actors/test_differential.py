@@ -6,6 +6,7 @@ scripts, and other ones each time.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
@@ -27,6 +28,15 @@ from tests.support.kv.differential.values import VALUE_CLASSES
 
 LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 """Scripts for each sync class; 0: the short run."""
+
+
+@pytest.fixture(autouse=True)
+def small_heap_for_each_test() -> None:
+    """A start may search all objects that are not frozen, so a long run would slow down from test to test."""
+    if LONG_RUN:
+        gc.collect()
+        gc.collect()  # what the first collection's finalizers have released
+        gc.freeze()
 
 
 @pytest.mark.long
