@@ -11,6 +11,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from tests.benchmarks.against import BASE, HERE, reached, running_sides
+from tests.benchmarks.entities.idle_host import IdleCpu, IdleMemory
 from tests.benchmarks.entities.workloads import (
     ACTOR,
     EACH,
@@ -66,6 +67,8 @@ _ON_BOTH_SIDES: Final[dict[str, Callable[[str], object]]] = {
     "new-64": partial(FirstCalls, name="new-64", open_max=OPEN_CALLS),
     "waking": partial(Calls, name="waking", live_max=WAKING_LIVE_MAX),
     "herd": Herd,
+    "idle-cpu": IdleCpu,
+    "idle-memory": IdleMemory,
     "calls-quota": Quotas,
     "results-quota": Quotas,
 }
@@ -77,6 +80,7 @@ LONG_TURN: Final = 2.0
 """A turn's first and last calls have few others in flight, so a turn of `Calls` lasts this many times as long."""
 WARM_UP_S: Final = 0.5
 STARTS_MAX: Final = 3
+IDLE_TURNS_MAX: Final = 3
 
 
 class _Ratio(NamedTuple):
@@ -121,6 +125,8 @@ _MEASURES: Final = (
     _Measure("rows a second, 25 for each of 20 entities", "map-deep", "per_s", must=20, aim=50),
     _Measure("first calls of new entities a second, one at a time", "new-lone", "per_s", must=1.6, aim=2.5),
     _Measure("first calls of new entities a second, 64 in flight", "new-64", "per_s", must=1.2, aim=2),
+    _Measure("CPU time of an idle host with 1,900 entities, % of a core", "idle-cpu", "cpu_percent", must=1.5, aim=2.5),
+    _Measure("resident memory of each of 2,000 entities created at once, kB", "idle-memory", "resident_kb"),
     _Measure("calls a second of live entities", "live", "per_s"),
     _Measure("CPU time of a live call, ms", "live", "cpu_ms"),
     _Measure("CPU time of a call that activates its entity, ms", "waking", "cpu_ms"),
@@ -171,6 +177,8 @@ def _measure(part: str, sides: Mapping[str, SideProcess], size: Size) -> dict[st
             return {label: [turn] for label, turn in zip(sides, turns, strict=True)}
         if part.startswith("map-") and BASE in sides:
             contenders[BASE] = Contender(sides[BASE], SINGLE_CALLS, LONG_TURN)
+        if part.startswith("idle-"):  # a turn takes many seconds, and needs no warm-up
+            return alternate(contenders, min(size.turns, IDLE_TURNS_MAX), 0)
         if part == "herd":  # each turn starts new hosts, so nothing could be warmed up
             return alternate(contenders, size.turns, 0)
     elif part == "restate":
