@@ -296,6 +296,7 @@ class DurableInstance(ObjectLifecycle):
         """Runs the user's method, and returns a copy of its ending, which later calls cannot change."""
         call.begin_body(has_record=record is not None)
         live.running.add(call)
+        live.on_activity()
         args, kwargs = arguments
         try:
             # A hold keeps the mutex even while the method awaits.

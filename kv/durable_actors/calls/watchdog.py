@@ -4,6 +4,15 @@ One thread for each process checks the durable objects from time to time, so tha
 
 The thread also invokes `ActorCall.warn_if_slow` of each running call that has one. The delivery of a message uses that
 to warn when its method keeps other calls waiting (messages/delivery.py).
+
+A host may have thousands of idle entities, so the thread checks only the objects in the set `_DUE`. An object may get
+new work just as the thread finds it idle. The order of these steps ensures that the work is checked, without a lock:
+
+- The object first records the work, as in `LiveObject.running`, and then adds itself to the set (`on_activity`).
+- The thread first removes the object from the set, and then checks it. If it finds work, it adds the object again.
+
+If the object adds itself after the removal, the next round checks it. Otherwise the work was recorded before the
+removal, and this round finds it.
 """
 
 from __future__ import annotations
@@ -47,27 +56,29 @@ class _Watch:
     """The stopwatches of one durable object, which the watchdog's thread keeps between its checks."""
 
     def __init__(self) -> None:
-        self._calls = _Stopwatches[tuple[ActorCall, int]]()
+        self._calls: _Stopwatches[tuple[ActorCall, int]] = _Stopwatches()
         """The running calls. The key includes the call's number of checkpoints, so each checkpoint starts the call's
         time again."""
-        self._starters = _Stopwatches[ActorCall]()
+        self._starters: _Stopwatches[ActorCall] = _Stopwatches()
         """The calls that have ended, and whose tasks or threads still run."""
 
-    def check(self, live: LiveObject, now_s: float) -> None:
-        if not (live.running or live.has_background_work or self._calls.since_s or self._starters.since_s):
-            return  # a process may have thousands of idle objects
-        for call in live.running.copy():
+    def check(self, live: LiveObject, now_s: float) -> bool:
+        """Returns whether the object has work that needs another check."""
+        # Read the calls before the background work. If a call starts a task and ends meanwhile, one of them is seen.
+        running = live.running.copy()
+        for call in running:
             warn_if_slow = call.warn_if_slow
             if warn_if_slow is not None:
                 warn_if_slow(now_s)
-        self._check_long_calls(live, now_s)
+        self._check_long_calls(live, running, now_s)
         self._check_background_work(live, now_s)
+        return bool(running or self._starters.since_s)
 
-    def _check_long_calls(self, live: LiveObject, now_s: float) -> None:
+    def _check_long_calls(self, live: LiveObject, running: set[ActorCall], now_s: float) -> None:
         """Warns of the calls that have run for `LONG_S` since their beginning or their last checkpoint."""
-        running = [(call, call.checkpoint_count) for call in live.running.copy() if _could_commit_sooner(call)]
+        timed = [(call, call.checkpoint_count) for call in running if _could_commit_sooner(call)]
         suspended = []
-        for call, _ in self._calls.overdue(running, now_s):
+        for call, _ in self._calls.overdue(timed, now_s):
             if call.method is not None and call.method.may_suspend:
                 suspended.append(call)
             else:
@@ -126,6 +137,8 @@ def _warn_of_long_call(call: ActorCall) -> None:
 _CHANGED: Final = threading.Condition()
 _WATCHES: Final[dict[weakref.ref[LiveObject], _Watch]] = {}
 """The watched objects. The watchdog thread runs while this is not empty, and only that thread removes an entry."""
+_DUE: Final[set[weakref.ref[LiveObject]]] = set()
+"""The objects for the next round of checks. Any thread adds entries, and only the watchdog thread removes them."""
 
 
 def watch(live: LiveObject) -> None:
@@ -133,7 +146,10 @@ def watch(live: LiveObject) -> None:
     with _CHANGED, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
         if not _WATCHES:
             threading.Thread(target=_run, name="kv-durable-watchdog", daemon=True).start()
-        _WATCHES[weakref.ref(live)] = _Watch()
+        reference = weakref.ref(live, _DUE.add)  # a freed object is due too, so that the thread forgets it
+        _WATCHES[reference] = _Watch()
+        live.on_activity = partial(_DUE.add, reference)
+        live.on_activity()  # a call may have begun already
 
 
 def check_now() -> None:
@@ -144,16 +160,17 @@ def check_now() -> None:
 
 def _run() -> None:
     with _CHANGED:
-        while _check_all():
+        while _check_due():
             _CHANGED.wait(CHECK_EVERY_S)
 
 
-def _check_all() -> bool:
-    """Checks each watched object, and forgets those that are discarded or freed. Returns whether any object is left."""
-    for reference, object_watch in list(_WATCHES.items()):
+def _check_due() -> bool:
+    """Checks the due objects, and forgets those that are discarded or freed. Returns whether any object is watched."""
+    due = [_DUE.pop() for _ in range(len(_DUE))]
+    for reference in due:
         live = reference()
         if live is None or live.is_discarded:
-            del _WATCHES[reference]
-        else:
-            object_watch.check(live, time.monotonic())
+            _WATCHES.pop(reference, None)  # the last steps of a discarded object make it due again
+        elif _WATCHES[reference].check(live, time.monotonic()):
+            _DUE.add(reference)
     return bool(_WATCHES)

@@ -137,6 +137,9 @@ class LiveObject:
         invocation with that id waits for the event, which is set when the first has ended."""
         self.on_outgoing: Callable[[Outgoing], None] = lambda _: None
         """Called with each item of `enqueue`. So messages/own_messages.py learns of messages to the object itself."""
+        self.on_activity: Callable[[], None] = lambda: None
+        """Called, in any thread, after a body has begun, background work was noticed, or the object was discarded.
+        calls/watchdog.py ignores an idle object until then."""
         self.outgoing_errors: Final = weakref.WeakSet[BaseException]()
         """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code. Unlike other
         exceptions, such an error undoes the call that it ends (`undo`): a transfer that cannot send its credit must not
@@ -200,6 +203,7 @@ class LiveObject:
     def discard(self) -> None:
         """Ends this object, whose memory no longer matches the store. Any thread may call this."""
         self.is_discarded = True
+        self.on_activity()
         self.scheduler.cancel_all(self.constructor, has_neighbours=self.has_neighbours)
 
     def make_ordinary(self) -> None:
@@ -579,6 +583,7 @@ class LiveObject:
     # -- background work ----------------------------------------------------------------------------------------------
 
     def _schedule_autosave(self) -> None:
+        self.on_activity()  # all background work passes here, because its changes have to be saved
         if not (self._is_autosave_scheduled or self.is_discarded or self.constructor.is_open):
             self._is_autosave_scheduled = True
             self.timers.run_later(self.scheduler.loop, AUTOSAVE_S, self._autosave)

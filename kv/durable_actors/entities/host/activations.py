@@ -121,6 +121,8 @@ class Activations:
         self._methods = methods_of(cls)
         self._activations: OrderedDict[str, Activation] = OrderedDict()
         """By id, the least recently used first."""
+        self._called: Final[dict[Activation, str]] = {}
+        """The activations with an open call, and their ids. So `hanging_calls` need not visit the idle ones."""
 
     def __len__(self) -> int:
         return len(self._activations)
@@ -214,6 +216,7 @@ class Activations:
         activation.open_calls[call] = OpenCall(
             self._clock(), asyncio.current_task(), precedes_deployment=not self.is_replaced
         )
+        self._called[activation] = entity_id
         mutex = contextlib.nullcontext() if self._plan.is_async else activation.mutex
         try:
             async with mutex, self.suspects.watching(entity_id):
@@ -231,6 +234,8 @@ class Activations:
     def _end_call(self, entity_id: str, activation: Activation, call: EntityCall) -> None:
         """Notes that the call is no longer open, and drops the activations that are useless or too many now."""
         del activation.open_calls[call]
+        if not activation.open_calls:
+            del self._called[activation]
         if self._activations.get(entity_id) is activation:
             self._note_use(entity_id)
             has_failed_to_load = not activation.has_loaded and not activation.open_calls
@@ -262,7 +267,9 @@ class Activations:
         running_task = asyncio.current_task(self._loop)
         worst_of_each_entity = []
         # The event loop changes both dicts meanwhile, so each is copied in one step.
-        for entity_id, activation in list(dict.items(self._activations)):
+        for activation, entity_id in self._called.copy().items():
+            if self._activations.get(entity_id) is not activation:
+                continue  # the entity was deactivated under its call
             hanging = []
             for call, open_call in activation.open_calls.copy().items():
                 if open_call.since_s <= until_s and self._plan.methods.get(call.method) != "resumable":

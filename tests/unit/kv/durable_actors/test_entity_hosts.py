@@ -19,7 +19,7 @@ from ray.actor import exit_actor
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
-from raft_actors.kv.durable_actors.calls import lifecycle, watchdog
+from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, staging
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
@@ -542,17 +542,6 @@ def test_a_pool_grows_for_jobs_that_wait_but_not_for_a_burst(monkeypatch: pytest
     assert len({job.result(LONG_S) for job in jobs}) < 10
     for each in (waiting, bursting):
         each.stop_lingering()
-
-
-def test_the_watchdog_skips_an_idle_object_only_after_it_has_stopped_its_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    starters = [Mock(is_open=False)]
-    live = Mock(is_discarded=False, running=set(), starters=Mock(return_value=starters))
-    monkeypatch.setattr(watchdog, "warn_once", warn := Mock())
-    watch = watchdog._Watch()
-    for now_s, is_working in (0, True), (1, False), (2, False), (20, True):
-        live.has_background_work, live.starters.return_value = is_working, starters * is_working
-        watch.check(live, now_s)
-    assert [warn.call_count, live.starters.call_count] == [0, 3]
 
 
 def test_a_burst_wakes_one_thread_and_jobs_that_wait_wake_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
