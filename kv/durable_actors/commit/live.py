@@ -140,7 +140,7 @@ class LiveObject:
         self.on_activity: Callable[[], None] = lambda: None
         """Called, in any thread, after a body has begun, background work was noticed, or the object was discarded.
         calls/watchdog.py ignores an idle object until then."""
-        self.outgoing_errors: Final = weakref.WeakSet[BaseException]()
+        self.outgoing_errors: Final[weakref.WeakSet[BaseException]] = weakref.WeakSet()
         """The errors that `kv.send`, `kv.cancel_timer` and `kv.enqueue` have raised in this object's code. Unlike other
         exceptions, such an error undoes the call that it ends (`undo`): a transfer that cannot send its credit must not
         keep its debit."""

@@ -87,11 +87,16 @@ class RecordsUpdate:
 class _RecordQueue:
     """Records, oldest first, each with the age until which it is kept."""
 
+    _EMPTY: Final[deque[tuple[CallsRecord, float]]] = deque()
+    """Shared until the first record. An empty deque takes 760 bytes, and most entities use one of their four."""
+
     def __init__(self) -> None:
-        self._records: deque[tuple[CallsRecord, float]] = deque()
+        self._records = self._EMPTY
         self.call_count = 0
 
     def append(self, record: CallsRecord, until_ms: float) -> None:
+        if self._records is self._EMPTY:
+            self._records = deque()
         self._records.append((record, until_ms))
         self.call_count += len(record.endings)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,7 +43,7 @@ class BodyMutex:
         """`is_used_on_a_loop`: whether the durable class is async, so that its calls run on an event loop."""
         self._is_used_on_a_loop = is_used_on_a_loop
         self._lock = threading.Lock()
-        self._tickets: deque[_Ticket] = deque()
+        self._tickets: list[_Ticket] = []  # an empty deque would take 760 bytes, and each entity has two mutexes
 
     def try_acquire(self, name: str, call: ActorCall | None = None) -> bool:
         with self._lock:

@@ -64,10 +64,13 @@ from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
+from raft_actors.process import FreedMemory, trim_memory
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
+OPEN_CALL_BYTES: Final = 256 * 1024
+"""About how much memory Ray allocates for each open call of an async actor."""
 TICK_S: Final = 1.0
 """Seconds between two reads of the plan, and between two evictions of idle entities."""
 RELEASE_S: Final = 1.0
@@ -140,6 +143,7 @@ class Host(ABC):
         """When this host was last known to be serving, or had an open call."""
         self._should_end = False
         """Whether the host has neither served nor had a call for so long that `_keep_reading_plan` ends it."""
+        self._freed_memory = FreedMemory()
         self._tasks = [
             asyncio.create_task(self._keep_reading_plan()),
             asyncio.create_task(self._evict_and_watch_loop()),
@@ -599,6 +603,9 @@ class Host(ABC):
 
     def _tick(self) -> None:
         self._activations.evict()
+        # After a burst of calls, the allocator would keep their memory, which lies between that of the entities.
+        if self._freed_memory.is_due(self._open_counts.total() * OPEN_CALL_BYTES):
+            trim_memory()
         # After `graceful_shutdown_timeout_s`, an entity's next call moves it. That call may be waiting here already.
         if self._activations.is_replaced and self._plans.is_grace_period_over:
             self._activations.force_moves(self._waiting_for_order)

@@ -40,7 +40,7 @@ class TaskReducer:
     def __init__(self, try_to_save: Callable[[Any], object]) -> None:
         """`try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
         self._try_to_save = try_to_save
-        self._is_saveable = weakref.WeakKeyDictionary[Any, bool]()
+        self._is_saveable: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
         """For each finished task, whether its result or exception can be saved. Each task is tried only once."""
 
     def reduce(self, task: asyncio.Task[Any]) -> tuple[Any, ...]:

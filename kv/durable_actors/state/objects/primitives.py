@@ -93,7 +93,7 @@ class PrimitiveReducer:
         self._coroutines = coroutines
         self._author = author
         self._has_threads = has_threads
-        self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
+        self._permits: weakref.WeakKeyDictionary[Any, _Permits] = weakref.WeakKeyDictionary()
         self._in_blocks: Counter[int] | None = None
         """The open `with` blocks, by the id of their primitive. None until this dirty check needs them."""
         self.has_met_held_lock = False

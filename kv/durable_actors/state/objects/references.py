@@ -69,16 +69,16 @@ class SavedReferences:
         `try_to_save`: raises `Unsaveable` if its argument cannot be saved."""
         self.met: Final[list[SavedReference]] = []
         """The references that were pickled or loaded since the end of the last dirty check."""
-        self.pending: Final = weakref.WeakSet[SavedReference]()
+        self.pending: Final[weakref.WeakSet[SavedReference]] = weakref.WeakSet()
         self._class_name = class_name
         self._first_transfer_s = min(timeout_s, FIRST_TRANSFER_S)
         self._waited_s = 0.0
         """The seconds spent on transfers that timed out, since the end of the last dirty check. Later waits are shorter
         by this time."""
         self._try_to_save = try_to_save
-        self._by_id = weakref.WeakValueDictionary[bytes, SavedReference]()
+        self._by_id: weakref.WeakValueDictionary[bytes, SavedReference] = weakref.WeakValueDictionary()
         """All known references, by Ray's id."""
-        self._loaded = weakref.WeakValueDictionary[tuple[bytes, str], SavedReference]()
+        self._loaded: weakref.WeakValueDictionary[tuple[bytes, str], SavedReference] = weakref.WeakValueDictionary()
         """The references that `load` has made, by their token and the kind of their outcome."""
 
     def reduce(self, reference: Any) -> tuple[Any, ...]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from ray.actor import exit_actor
@@ -558,6 +558,15 @@ def test_a_burst_wakes_one_thread_and_jobs_that_wait_wake_the_others(monkeypatch
         assert {job.result(LONG_S) for job in jobs} == set(range(6))
         until(lambda: threads._sleeping_count == 6)
     threads.stop_lingering()
+
+
+@on_a_loop
+async def test_the_search_for_hanging_calls_visits_no_idle_entity(world: World) -> None:
+    host = world.host()
+    await world.call(host, "a", "add")
+    with patch.object(host.find("ann"), "open_calls") as open_calls:
+        assert host.hanging_calls() == []
+    assert not open_calls.mock_calls
 
 
 def test_a_cancelled_waiter_does_not_end_a_thread_of_the_pool() -> None:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import threading
+import tracemalloc
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import pairwise
+from statistics import median
 from unittest.mock import Mock
 
 import pytest
@@ -15,11 +19,12 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.commit import live as live_module
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.entities.host import host
+from raft_actors.kv.testing import ManualClock, memory_store
+from tests.campaigns.storage.memory import tracing
 from tests.support.kv.advised import warnings
-from tests.support.kv.durable import live, on_a_loop, settle
-from tests.support.kv.waiters import LONG_S
-
-pytestmark = pytest.mark.usefixtures("rig")
+from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
+from tests.support.kv.waiters import LONG_S, until
 
 GATE = threading.Event()
 WORKING = threading.Event()
@@ -58,7 +63,7 @@ class Rounds:
 
 
 @pytest.fixture
-def rounds(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rounds]:
+def rounds(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rounds]:
     rounds = Rounds()
     monkeypatch.setattr(live_module, "AUTOSAVE_S", 3600)  # its timer would make an object due again
     GATE.clear()
@@ -169,3 +174,52 @@ def test_the_watchdog_forgets_idle_objects_that_are_discarded_or_freed(rounds: R
     del freed
     gc.collect()
     assert not watchdog._check_due()
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the sizes of objects depend on Python's version")
+def test_an_entity_that_was_called_once_keeps_little_memory() -> None:
+    """The bytes include the entity's keys in the store. The median ignores the few calls that let a shared table grow,
+    or during which garbage is collected."""
+    totals_bytes = []
+    with tracing(), memory_store():
+        workers = kv.entities(Worker, "workers", hosts=1)
+        for number in range(100):
+            workers[str(number)].add.remote().result(LONG_S)
+            total_bytes, _ = tracemalloc.get_traced_memory()
+            totals_bytes.append(total_bytes)
+    entity_bytes = median(after - before for before, after in pairwise(totals_bytes))
+    assert entity_bytes < 46_500
+
+
+@pytest.mark.parametrize(("call_count", "trim_count"), [(64, 0), (300, 1)])
+def test_a_host_returns_memory_once_after_a_large_burst_of_calls(
+    call_count: int, trim_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begun: list[None] = []
+    gate: Future[None] = Future()
+
+    @kv.durable
+    class Waiter:
+        def __init__(self, _: str) -> None:
+            pass
+
+        async def wait(self) -> None:
+            begun.append(None)
+            await asyncio.wrap_future(gate)
+
+    trim_memory = Mock()
+    monkeypatch.setattr(host, "trim_memory", trim_memory)
+    monkeypatch.setattr(host, "TICK_S", 3600)  # so the host ticks only when the clock advances
+    clock = ManualClock()
+    with memory_store(clock=clock):
+        waiters = kv.entities(Waiter, "waiters", hosts=1)
+        calls = [waiters["ann"].wait.remote() for _ in range(call_count)]
+        until(lambda: len(begun) == call_count)
+        clock.advance(1)
+        assert trim_memory.call_count == 0
+        gate.set_result(None)
+        for call in calls:
+            call.result(LONG_S)
+        for _ in range(4):
+            clock.advance(1)
+    assert trim_memory.call_count == trim_count
