@@ -45,7 +45,8 @@ class RecordedEnding:
     is_stream: bool = False
     """Whether this is the ending of a generator's call, whose items may be large. This is not stored."""
     is_resumable: bool = False
-    """Whether this is the partial ending of a call of a `kv.resumable` method. This is not stored."""
+    """Whether this is the partial ending of a call of a `kv.resumable` method. commit/remembered_calls.py must not
+    shrink such an ending to the hash of its id, which would mean a finished call. This is not stored."""
 
     def encode(self) -> bytes | list[object]:
         """Returns one of two shapes:
@@ -90,7 +91,7 @@ class CallsRecord(NamedTuple):
     """The actor's *age* at the commit: for how long its processes had run in all (commit/remembered_calls.py)."""
     start_ms: int
     """The actor's age when the instance that made the commit loaded the state. This tells the records of different
-    instances apart, for `keep_after_start_s`."""
+    instances apart, because those from before a restart stay for the option `keep_after_start_s`."""
     endings: dict[str, RecordedEnding]
 
     @property

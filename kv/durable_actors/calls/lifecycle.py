@@ -13,6 +13,10 @@ them. In that case the process exits, and Ray restarts the actor (`_restart_if_r
 
 An *instance* is one durable actor or entity in one process, and outlives the objects that it builds. The *start* is a
 durable actor's first build, in its constructor. Restarts and failed starts are also reported to operators from here.
+
+The builder raises two errors of its own. `StateRejected`: the stored state is another job's, or newer than the class.
+`ClassFailed`: a wrapper around the error of the user's `__init__` or `__setstate__`. An error that several calls get is
+raised through `own_copy`, so that those calls share no traceback.
 """
 
 from __future__ import annotations
@@ -85,11 +89,14 @@ class ObjectLifecycle:
         self._class_name = construction.cls.__name__
         self._settings = settings
         self._dependencies = dependencies
+        """The components and callbacks in which a durable actor, one with write-behind, and an entity differ."""
         self.process: Final = dependencies.process
         self.is_async: Final = construction.is_async
         self._has_started = False
         """Whether `start` was called. An entity is not started: its first call builds its first object."""
         self._crashes = dependencies.history
+        """What the actor's earlier processes have noted about their crashes (start/crashes.py). Its `exit_as_planned`
+        restarts the process without blaming a call for the death."""
         self._builder = ObjectBuilder(construction, settings, dependencies)
         self._monitor = ActorMonitor(settings, self.process, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
@@ -130,7 +137,7 @@ class ObjectLifecycle:
         self._has_started = True
         if self._crashes.is_restarted:
             self._report_start()
-        await self._crashes.before_start(waiter)
+        await self._crashes.before_start(waiter)  # counts a restart, and pauses in a crash loop
         try:
             await self._build(waiter, ACTOR_HOOKS, waits_for_store=True)
         except StateRejected as rejection:
@@ -139,6 +146,7 @@ class ObjectLifecycle:
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
             if not self._may_retry_start(failure):
+                # Without a saved state or a restart, this is an ordinary failure of a constructor, and is not reported.
                 if failed.has_state or self._crashes.is_restarted:
                     self._report_start(failure)
                 raise failure from failure.__cause__
@@ -147,13 +155,13 @@ class ObjectLifecycle:
             LOG.warning(
                 "%s could not load its durable state, and will try again at each call: %s", self._class_name, error
             )
-        self._crashes.after_start(self._builder.timers)
+        self._crashes.after_start(self._builder.timers)  # a crash loop is over if this process lives for a minute
         if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
             self._report_start(self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
             loop = cpython.running_loop() if self.is_async else None
             _build_later(weakref.ref(self), self._builder.timers, loop)
-        if not self._builder.has_left_resources:
+        if not self._builder.has_left_resources:  # no thread, task or child actor is left, so `__init__` may run again
             self._start_failure = None
 
     def _may_retry_start(self, failure: Exception) -> bool:
@@ -177,7 +185,8 @@ class ObjectLifecycle:
     # -- an object for a call ------------------------------------------------------------------------------------------
 
     async def ready(self, waiter: CallWaiter, call: ActorCall, hooks: CallHooks = ACTOR_HOOKS) -> LiveObject:
-        """Returns an object that is not discarded, and builds one for this call if necessary."""
+        """Returns an object that is not discarded, and builds one for this call if necessary. `hooks`: an entity's
+        host passes its own, which are told when `__init__` is about to run."""
         if self.live is not None and not self.live.is_discarded:
             return self.live
         arrived_s = time.monotonic()
@@ -214,6 +223,7 @@ class ObjectLifecycle:
             except Exception as failure:
                 if self._builder.is_closed:
                     raise
+                # `earlier_runs`: the call's runs in this process, on objects that were then discarded.
                 may_have_begun = call.earlier_runs.exist or self._may_have_run(call)
                 if not may_have_begun:
                     raise
@@ -236,9 +246,9 @@ class ObjectLifecycle:
         done."""
         if self.live is None:  # no records are loaded yet, so after a restart any call may be a repeat
             return self.process.is_restarted()
-        if call.earlier_runs.may_have_part:
+        if call.earlier_runs.may_have_part:  # a run on a discarded object has a commit that applied, or is in doubt
             return True
-        if call.id is None:
+        if call.id is None:  # such a call has no retries, and no record
             return False
         _, has_committed_record = self.live.committer.find(call.id)
         return has_committed_record
@@ -262,13 +272,13 @@ class ObjectLifecycle:
         except Exception as failure:
             if isinstance(failure.__context__, ClassFailed):  # a reference cycle, which would keep the failed object
                 failure.__context__ = None
-            if not isinstance(failure, (*NO_STORE, ActorReplaced)):
+            if not isinstance(failure, (*NO_STORE, ActorReplaced)):  # those are no fault of the class or its state
                 self._dependencies.on_build_failed(failure)
-            if not isinstance(failure, RaftActorsError):
+            if not isinstance(failure, RaftActorsError):  # only our errors have an `outcome`
                 raise
             if may_have_run:
                 note_unknown_outcome(failure)
-            if not waits_for_store and isinstance(failure, OUTAGES):
+            if not waits_for_store and isinstance(failure, OUTAGES):  # for the calls that wait in `ready`
                 self._last_outage = _Outage(time.monotonic(), own_copy(failure))
             raise
 
@@ -303,7 +313,7 @@ class ObjectLifecycle:
 
         In two cases the process stays, and the call gets an error: if Ray would not restart the actor, and if the start
         has failed and calls have got its error for less than `FAILED_START_S`."""
-        if not self.process.has_own_process:
+        if not self.process.has_own_process:  # an entity or an object outside Ray must not end its process
             return
         resources_remain = self._builder.has_left_resources or (self.live is not None and self.live.has_resources)
         if not resources_remain:
@@ -335,7 +345,8 @@ class ObjectLifecycle:
         self.live = live
 
     async def _build(self, waiter: CallWaiter, hooks: CallHooks, *, waits_for_store: bool) -> LiveObject:
-        """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor."""
+        """Builds an object, makes it the one on which calls run, and hands it to the watchdog and the monitor. The
+        watchdog warns of work that a crash would lose, and the monitor reports to operators."""
         old = self.live
         instance = weakref.ref(self)
         before_init = partial(self._before_init, hooks)
@@ -343,7 +354,7 @@ class ObjectLifecycle:
             waiter, lambda live: _discard(live, instance), before_init, waits=waits_for_store
         )
         self._adopt(live)
-        if self._builder.is_closed:  # during the build
+        if self._builder.is_closed:  # `close` was called during the build, and has not seen this object
             live.committer.close()
         # `live.current` is this instance's access to the stored state (commit/owner.py). An object that a test has
         # created directly from Ray's subclass has a generated key, so its state is deleted with the object.

@@ -88,8 +88,8 @@ class StateCheckpoint:
         return any(isinstance(item, KeyChange) and item.key == key for item in self.outgoing)
 
     def blame(self, failure: Exception) -> None:
-        """Gives the error to the calls that have caused it. If the only author is background work, such as a task that
-        has outlived its call, the call that waits for this checkpoint gets the error.
+        """Gives the error of a failed dirty check or commit to the calls that have caused it. If the only author is
+        background work, such as a task that has outlived its call, the call that waits for this checkpoint gets it.
 
         With write-behind, one dirty check may cover several calls (`sharing.has_happened`), and cannot tell which of
         them has made the rejected change. Those calls get no error here. Each runs again with a dirty check of its own,

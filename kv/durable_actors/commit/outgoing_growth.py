@@ -20,6 +20,7 @@ from raft_actors.kv.protocol.conditions import MISSING
 
 def outgoing_growth_bytes(store: Client, outgoing: Sequence[Outgoing]) -> int:
     """Returns the growth of the stored values, which is negative if they shrink. Raises the errors of a read."""
+    # `may_replace`: the key may have a stored value, as a named timer's may, which `size_bytes` does not subtract.
     replaced_keys = {write.key for write in outgoing if isinstance(write, KeyChange) and write.may_replace}
     new_bytes_by_key: dict[str, int] = {}
     other_bytes = 0

@@ -13,11 +13,16 @@ The ids are complete only if no call commits between their reading and that comm
     by the entity itself            the deletion is the object's own last commit
 
 The first row is `sessions.delete("ann")`, which must succeed however busy Ann is. The second row is `prune`, or a
-`delete` with `unchanged_s`. In the third row, Ann's own method calls `delete`.
+`delete` with `unchanged_s`. Both are `delete_from_outside`. In the third row, Ann's own method calls `delete`
+(`delete_from_within`). No row waits for a read lease, because entities have none.
 
-A *tombstone* is one key with up to `IDS_AT_ONCE` hashes. Full tombstones are written before the deleting commit. That
-is harmless if the deletion then fails, because a retry looks for its record first, and at the tombstones only if there
-is none.
+A *tombstone* is one key with up to `IDS_AT_ONCE` hashes. For example, a state with 9,000 recorded ids is deleted so:
+
+1. Two commits write one full tombstone each. That is harmless if the deletion then fails, because a retry looks for its
+   record first, and at the tombstones only if there is none.
+2. The *deleting commit* writes a tombstone with the last 1,000 hashes. It removes the head key, the manifest, and as
+   many other keys as fit (`StateRemoval.first_commit`).
+3. Further commits remove any remaining keys (`StateRemoval.finish`).
 
 A deletion from outside never loads the entity, so it also works if the entity cannot load, or kills its host.
 """
@@ -58,6 +63,9 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
         None             never
         0                if it has a message of another sender, or another process writes its head key meanwhile
         60               in those cases, and if it has changed within the last 60 s
+
+    Each attempt has an `OutsideWriter`, which reads the head key and the manifest. Its `required_versions` are the
+    conditions of the attempt's commits; 0: the key must be missing. A failed condition raises one of `INTERFERENCE`.
     """
     keys = ActorKeys(key)
     if_unused = unchanged_s is not None
@@ -85,7 +93,8 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
 
 def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_unused: bool) -> dict[str, int]:
     """Writes the tombstones, and then the commit that deletes the state. Returns that commit's version for each key,
-    which is 0 for a key that did not exist. Raises `Conflict`."""
+    which is 0 for a key that did not exist. Raises `Conflict`. `if_unused`: whether a message of another sender
+    makes the commits fail."""
 
     def send(changes: Changes) -> dict[str, int]:
         # A sender does not write its target's head key, so the commit itself has to look for messages.
@@ -94,11 +103,13 @@ def _commit(store: Client, writer: OutsideWriter, removal: StateRemoval, *, if_u
         committed = commit.send(store, may_overdraw=True, if_empty=if_empty)
         if not committed.held:
             raise Conflict("the entity has changed during its deletion: delete again", outcome="not_done")
+        # A renewal of the mark gives the head key a new version, which the next commit must require.
         writer.required_versions |= {
             key: version for key, version in committed.versions.items() if key in writer.required_versions
         }
         return committed.versions
 
+    # Without a mark or a checked age, require the head key as the writer has read it, before the ids are read.
     writer.required_versions.setdefault(writer.keys.head, 0 if writer.head is None else writer.head.version)
     manifest = None if writer.manifest is None else writer.manifest.value
     ids = _recorded_ids(store, writer.keys, manifest)
@@ -115,6 +126,7 @@ def delete_from_within(
     """Writes the last commit of an entity that deletes itself. The committer runs this in place of its usual write
     (entities/host/entity_object.py).
 
+    `current`: the entity's access to its state, whose `write` raises `HeadChanged` if it has lost the head key.
     `outgoing`: the commit's messages and queue items. The entity's messages to itself are dropped, and the rest is
     sent. `endings`: by call id, the results or exceptions that the commit would have recorded."""
     store = current.store
@@ -123,7 +135,7 @@ def delete_from_within(
     manifest = store.get(keys.manifest, consistency="linearizable")
     ids = chain(_recorded_ids(store, keys, manifest), _task_ids(endings))
     remaining_ids = _write_tombstones(ids, keys, lambda tombstone: current.write(tombstone, may_overdraw=True))
-    last_tombstone = _tombstone_of(remaining_ids, keys)
+    last_tombstone = _tombstone_of(remaining_ids, keys)  # even without ids: its key identifies the commit, see below
     to_send: list[Outgoing] = []
     for item in outgoing:
         if isinstance(item, KeyChange) and item.key.startswith(keys.own_messages):
@@ -140,7 +152,7 @@ def delete_from_within(
         if not has_applied:
             raise
     with contextlib.suppress(RaftActorsError):  # the deletion has taken effect, so its call must not fail
-        removal.finish({})
+        removal.finish(removed={})  # `removed` only serves to log other senders' lost messages, and those stay here
 
 
 def is_unused(store: Client, keys: ActorKeys, unchanged_s: float) -> bool:
@@ -173,7 +185,7 @@ def _is_known_to_exist(store: Client, key: str) -> bool:
 def _recorded_ids(store: Client, keys: ActorKeys, manifest: Any) -> Iterator[str]:
     """Yields the task ids in the state's records, also in those of a large change that is in the staging area
     (commit/staging.py). Skips what is damaged."""
-    match manifest:
+    match manifest:  # as stored: these two fields name the subtrees of the attributes and of the records
         case {"fields_generation": str(fields), "records_generation": str(records)}:
             prefix = keys.prefix(records) + "0"  # a record's name is its number, in 16 digits
             yield from _ids_under(store, prefix)

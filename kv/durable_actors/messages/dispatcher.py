@@ -153,7 +153,8 @@ class Dispatcher:
             self.close()
 
     def needs_successor(self) -> bool:
-        """Whether `ray.shutdown()` has closed this dispatcher, and the process has connected to Ray again."""
+        """Whether `ray.shutdown()` has closed this dispatcher, and the process has connected to Ray again.
+        own_messages.py then starts a new dispatcher."""
         return self._ended_connection is not None and connection() not in (None, self._ended_connection)
 
     def counts(self) -> MessageCounts:

@@ -62,7 +62,7 @@ class WorkerPool:
         """Whether a thread without a job waits `IDLE_S` for another job before it ends."""
 
     def stop_lingering(self) -> None:
-        """From now on, a thread ends as soon as it has no job."""
+        """From now on, a thread ends as soon as it has no job. For example, a host calls this when it closes."""
         with self._changed:
             self._may_linger = False
             self._changed.notify_all()

@@ -9,6 +9,10 @@ A *part* of an attribute is its value, or any object that is saved with that val
 of the replaced attributes, and walks from each possible holder to see whether it reaches a mutable part. The unsaved
 attributes, the tasks and the threads can simply be listed. A callback could be anywhere, so `_parts_held_by_callbacks`
 first compares reference counts, and searches the whole process only if a part has a reference from outside the state.
+
+installing.py runs the check, at the first start and after a load. The walk is `reachable(roots, actor)`, which yields
+all that the roots refer to. It never enters the actor, because a holder that goes through `self` sees the loaded state.
+It does not enter the ids in `skipped` or the classes in `leaves` either.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class HolderSearch:
         current = parts_of(state, actor) if found else {}
         reported = set[str]()
         for holder, part in found:
+            # A part that is saved by name, such as a logger, loads as that very object, so the holder stays connected.
             if holder in reported or id(part) in current or self._live.codec.is_saved_by_name(part):
                 continue
             reported.add(holder)
@@ -171,6 +176,7 @@ def _parts_held_by_callbacks(
 
     For example, after `atexit.register(self.items.clear)` the list has a reference that the state does not explain.
     Step 2 finds the bound method `clear`. No attribute reaches that method, so the list is returned."""
+    # Step 1. The code that has passed an argument to `__init__` may still refer to it, so arguments do not count.
     attribute_ids = set(map(id, created.values()))
     argument_ids = set(map(id, arguments))
     referenced_ids = _ids_referenced_from_outside(actor, created, parts) - argument_ids
@@ -179,16 +185,19 @@ def _parts_held_by_callbacks(
     if referenced_ids - attribute_ids:
         ids_in_arguments = set(map(id, reachable(arguments, leaves=_CALLBACKS)))
         referenced_ids -= ids_in_arguments - attribute_ids
+    # Step 2. The search is repeated after the garbage collection, which runs only if this first search finds something.
     if not referenced_ids or not _find_callbacks(referenced_ids, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
-    # The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a library
-    # keeps inside its own object. If the part is a module's global, such as a random generator, every callback is
-    # harmless.
+    # Step 3. The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a
+    # library keeps inside its own object. If the part is a module's global, such as a random generator, every callback
+    # is harmless.
     reached_ids = set(map(id, reachable(created.values(), actor)))
     global_ids = _ids_of_globals()
     # The rule for an attribute's value is stricter: the attributes must reach the callback without passing through an
     # argument of `__init__` or a global. Those existed before `__init__`, and would keep the callback after the load.
+    # For example, `__init__(self, bus)` sets `self.bus = bus`, and calls `bus.subscribe(self.items.append)`. The
+    # attributes reach that callback only through `bus`, which would continue to append to the old list.
     owned_ids = set(map(id, reachable(created.values(), actor, skipped=global_ids | argument_ids)))
     held_parts = []
     for callback_id, part_id in _find_callbacks(referenced_ids, parts):
@@ -226,6 +235,7 @@ def _ids_referenced_from_outside(actor: object, created: dict[str, Any], parts: 
     # `created` was selected, and the actor itself.
     explained.update(map(id, created.values()))
     explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
+    # `outside_references` counts all references to a part, except that of the dict `parts`.
     return {
         part_id
         for part_id in parts

@@ -9,23 +9,36 @@ owed. A crash therefore loses a call's record and its changes together, and no r
 
 When its method has ended, a call takes one of three paths (`end_call`):
 
-1. *Answer, and check later.* This is the usual path: the call leaves its changes to the timer's dirty check. It is not
-   yet known whether the call has changed anything, so even a read gets a record.
-2. *Check, and answer.* A generator, or a method with large results, runs a dirty check of its own. If the call has only
-   read, it then needs no record, and its result is not stored.
-3. *Wait for the commit*, as without write-behind. A call does so if it uses `kv.once`, `kv.enqueue` or `kv.send`, if it
+1. *Wait for the commit*, as without write-behind. A call does so if it uses `kv.once`, `kv.enqueue` or `kv.send`, if it
    is a generator that has changed something, or if answering early is too risky at present (`_try_answer_early`).
+2. *Answer, and check later.* This is the usual path: the call leaves its changes to the timer's dirty check. It is not
+   yet known whether the call has changed anything, so even a read gets a record.
+3. *Check, and answer.* A generator, or a method with large results, runs a dirty check of its own. If the call has only
+   read, it then needs no record, and its result is not stored.
 
 Suppose that an operator replaces an idle actor's state by a copy, and the actor then gets only reads. The actor would
 notice the copy at its next commit, but it has nothing to commit. So the actor trusts its memory only during its
 *lease*, a short time after each commit or comparison of the head key (commit/lease.py). After that, a call runs a dirty
 check of its own. If that check finds no change, the call compares the head key before it answers (`must_check_owner`).
 
-`WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its attributes:
+Each call has a field `sharing` (scheduling/call_states.py). If a shared dirty check fails, that field shows that the
+running call may not be at fault, so the call runs again instead of getting the error:
+
+    call.sharing    is_allowed    has_happened    set by
+    the default     no            no
+    MAY_SHARE       yes           no              answering_early.py, if `may_share_dirty_check`
+    HAS_SHARED      yes           yes             `before_step`, if other code may have left unchecked changes
+
+`WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its members:
 
     unsent          the next checkpoint, which is still being filled; `unsent.outgoing` are its queue items and messages
-    _author         the call whose code has run under the mutex since the last dirty check
+    _author         the call whose code has run under the mutex since the last dirty check. The base class resets
+                    it to None when it closes that call, after `end_call`
     _unscheduled    the calls for which code has run without the mutex since then, as in a thread
+    _last_call      the call whose step has begun last, by which a warning guesses who has started a thread
+    current         this instance's access to the stored state, with the lease
+    find_changes    runs a dirty check (`try_find_changes`), and discards the object if a value cannot be saved. The
+                    authors then get the error, or else the call that is passed in
 """
 
 from __future__ import annotations
@@ -85,7 +98,8 @@ class WriteBehindObject(LiveObject):
         self.age_s_max: Final = settings.write_behind_s + GRACE_S
         """Calls wait once the oldest unsaved answer is older than this."""
         self.calls_wait_until_s = 0.0
-        """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
+        """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this.
+        answering_early.py does so after a failed commit, and before the process exits."""
 
         # The calls that have answered, and are not yet in a queued checkpoint.
         self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
@@ -133,6 +147,7 @@ class WriteBehindObject(LiveObject):
         3. The timer's dirty check finds A's change, and counts B as an author too. B gets a *partial* record, which
            says that an unfinished call has changed the state.
         4. The process crashes. B's retry finds that record, and raises `Interrupted` needlessly."""
+        # Generators and `kv.resumable` methods commit midway. A `kv.exclusive` method keeps the mutex at an `await`.
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
         if method.name in self._methods_with_large_results:
@@ -168,7 +183,8 @@ class WriteBehindObject(LiveObject):
         return known
 
     def before_step(self, call: ActorCall) -> None:
-        """Runs the dirty check that is owed, unless the call may share that check with the answered calls."""
+        """Called under the mutex before each step of a call. Runs the dirty check that is owed, unless the call may
+        share that check with the answered calls."""
         unscheduled = self._unscheduled
         # True if the only code that has run since the last dirty check belongs to answered calls, or is background work
         # without the mutex. No unfinished call then has changes that must be told apart from this call's.
@@ -192,7 +208,14 @@ class WriteBehindObject(LiveObject):
         self, call: ActorCall, ending: BodyEnding, *, must_record: bool, skips_owner_check: bool
     ) -> StateCheckpoint:
         """Takes one of the three paths at the top of this file. Returns `ANSWER_NOW`, or else the checkpoint for which
-        the call has to wait.
+        the call has to wait. For example:
+
+            the call                                 own dirty check    path
+            uses `kv.send`                           yes                1
+            only reads, after the lease's end        yes                1, to compare the head key
+            reads or writes, during the lease        no                 2
+            writes, after the lease's end            yes                3: the timer's commit compares the head key
+            only reads, and has large results        yes                3, without a record
 
         `must_record`: whether the call needs a record even without a change. `skips_owner_check`: whether the call may
         skip the comparison of the head key, as with `kv.stale`."""
@@ -216,12 +239,12 @@ class WriteBehindObject(LiveObject):
             has_own_dirty_check = True
             self.find_changes(call)
 
-        if call.needs_commit:
+        if call.needs_commit:  # it has used `kv.send`, `kv.enqueue` or a nested `kv.once` method, or delivers a message
             self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
             self.calls_wait_until_s = math.inf  # the process is about to exit, so this call and all later ones wait
 
-        # Path 3: wait for the commit, or for a comparison of the head key.
+        # Path 1: wait for the commit, or for a comparison of the head key.
         must_commit = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
         must_compare = checks_owner and not self.unsent.changes
         if must_commit or must_compare or not self._try_answer_early():
@@ -231,12 +254,12 @@ class WriteBehindObject(LiveObject):
 
         needs_record = must_record or call.has_changed
         if not has_own_dirty_check:
-            # Path 1: answer, and check later. That check may drop the record again (`_possible_read_id`).
+            # Path 2: answer, and check later. That check may drop the record again (`_possible_read_id`).
             self._owes_dirty_check = True
             self._possible_read_id = None if needs_record else call.id
             self._threads.poll(call)  # notes this call as the starter of any new thread
             self._record_answer(call, method, ending)
-        elif needs_record:  # path 2: the call was checked above
+        elif needs_record:  # path 3: the call was checked above
             self._record_answer(call, method, ending)
         call.measured.answers_early()
         return ANSWER_NOW
@@ -247,7 +270,7 @@ class WriteBehindObject(LiveObject):
             return
         recorded = call.final_record(ending, self.codec)
         self.unsent.endings[call.id] = recorded
-        recorded.was_raised = ending.failure is not None
+        recorded.was_raised = ending.failure is not None  # so a retry by Ray's `retry_exceptions` may run again
         self._unsent_result_bytes += len(recorded.data or b"")
         may_be_large = recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX
         if may_be_large and ending.failure is None:
@@ -276,20 +299,25 @@ class WriteBehindObject(LiveObject):
             except RuntimeError:  # the process can start no thread
                 return False
             self._is_timer_set = True
+        # False if an earlier answer has been unsaved for too long. Otherwise this also registers the answer, in
+        # `committer.answered_s`, by which `queue_deferred` knows that there is something to commit.
         return self.committer.admit_answer(self.age_s_max)
 
     # -- committing ---------------------------------------------------------------------------------------------------
 
     def _has_call_run(self) -> bool:
+        """Counts the answered calls too, or the base class would warn that a thread has made their changes."""
         return self._owes_dirty_check or super()._has_call_run()
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
+        """Returns the calls that may have made the next dirty check's changes, including the answered calls."""
         authors = super()._authors(earlier)
         if self._owes_dirty_check:
             authors.add(self._answered_calls)
         return authors
 
     def try_find_changes(self) -> bool:
+        """Runs a dirty check, after which none is owed. Drops the record of a lone call that has only read."""
         has_changes = super().try_find_changes()
         if self._possible_read_id is not None and not has_changes:
             self.unsent.endings.pop(self._possible_read_id, None)
@@ -298,6 +326,7 @@ class WriteBehindObject(LiveObject):
         return has_changes
 
     def checkpoint(self, waiting: ActorCall, *, skips_owner_check: bool = False) -> StateCheckpoint:
+        """Queues `unsent`, after the owed dirty check, so that no record is committed without its call's changes."""
         if self._owes_dirty_check:
             # A call whose method has run always has a dirty check before its checkpoint. So if `_author` is still set
             # here, that call is a retry that was answered from its record. It has changed nothing, and must not count
@@ -331,6 +360,8 @@ class WriteBehindObject(LiveObject):
 
     async def commit_answered(self, waiter: CallWaiter, *, checks_owner: bool = False) -> bool:
         """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.
+        answering_early.py calls this at the end of a `kv.committed` block, and before the process exits.
+
         `checks_owner`: whether to compare the head key even if nothing is unsaved, since a restore may have undone a
         commit."""
         if checks_owner or self.committer.answered_s is not None:

@@ -131,7 +131,7 @@ def _row(store: Client, state: _State, attributes: Sequence[str], allow_pickle: 
     values = plain_attributes(store, manifest, stored, allow_pickle=allow_pickle, names=attributes)
     last_change = None
     if head is not None:
-        last_change = datetime.fromtimestamp(ActorHead.decode(Versioned(head, 0)).changed_s, UTC)
+        last_change = datetime.fromtimestamp(ActorHead.decode(Versioned(head, version=0)).changed_s, UTC)
     size_bytes = sum(sizes_by_path(stored).values())
     return [*map(values.get, attributes), size_bytes, last_change, manifest.version]
 
@@ -159,6 +159,7 @@ def _scan_manifests(store: Client, prefix: str) -> Iterator[_Scanned]:
     """Accepts a damaged manifest too, which `_state_of` rejects later."""
     for manifest_key, manifest in store.scan_iter(MANIFESTS + prefix, limit=ENTITIES_AT_ONCE):
         key = manifest_key.removeprefix(MANIFESTS)
+        # "fields_generation" is the stored name of `ActorManifest.attributes_subtree`.
         subtree = manifest.get("fields_generation") if isinstance(manifest, dict) else None
         yield _Scanned(key, ActorKeys(key), str(subtree))
 
@@ -166,11 +167,11 @@ def _scan_manifests(store: Client, prefix: str) -> Iterator[_Scanned]:
 def _state_of(store: Client, entity: _Scanned, found: dict[str, Versioned[Encoded]]) -> _State:
     """Returns the state that the query has `found`, or else reads the entity alone."""
     key, keys, subtree = entity
-    stored = {name: decode_listed(versioned.value, False) for name, versioned in found.items()}
+    stored = {name: decode_listed(versioned.value, allow_pickle=False) for name, versioned in found.items()}
     if keys.manifest in stored:
         manifest = ActorManifest.decode(stored[keys.manifest])
         if manifest.attributes_subtree == subtree:
-            by_path = committed_paths(keys, manifest, stored, keys.prefix(subtree))
+            by_path = committed_paths(keys, manifest, stored, keys.prefix(subtree))  # resolves a staged change
             return _State(manifest, by_path, stored.get(keys.head))
     for _ in range(ATTEMPTS - 1):
         with contextlib.suppress(HistoryGone):  # the watch of the head key has missed a write
@@ -184,4 +185,4 @@ def _read_alone(store: Client, key: str) -> _State:
     with read_at_one_moment(store, head_key) as heads:
         manifest, stored, write_number = read_state(store, key)
         head = heads.encoded_after(write_number).get(head_key)
-    return _State(manifest, stored, None if head is None else decode_listed(head, False))
+    return _State(manifest, stored, None if head is None else decode_listed(head, allow_pickle=False))

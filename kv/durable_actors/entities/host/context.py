@@ -21,7 +21,9 @@ class Cause(Enum):
     DISPLACED = auto()
     """Another host has taken the state without asking, or the state is newer than the class."""
     DELETED = auto()
+    """The entity's state was deleted."""
     STOPPED = auto()
+    """The host is closing."""
 
 
 class EntityContext(LocalProcess):
@@ -33,7 +35,7 @@ class EntityContext(LocalProcess):
     retries_exceptions = False
 
     def __init__(self) -> None:
-        super().__init__(None)
+        super().__init__(key=None)
         self.cause: Cause | None = None
         """Set once the activation has to end. Any thread may find that out."""
 

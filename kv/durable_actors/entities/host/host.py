@@ -23,6 +23,9 @@ ends when it has had no call for a minute, and no such `ObjectRef` keeps an enti
 
 No stored state depends on the asking. If two hosts load one entity, its head key lets just one of them commit
 (commit/owner.py). In the other host the call is tried again, and if it has taken effect, its record answers.
+
+The class has four sections: the transport, which a subclass supplies; the actor's methods; where a call or a message
+runs; and three background tasks, which follow the plan, delete answered results, and deactivate idle entities.
 """
 
 from __future__ import annotations
@@ -84,7 +87,8 @@ FORWARD_S: Final = 60.0
 """Seconds without an open call after which a replaced host ends."""
 
 _OnAnswer: TypeAlias = Callable[[SeparateResult], None]
-"""Gets the stored result of a call whose answer is ready for its caller (answered_results.py)."""
+"""Gets the stored result of a call whose answer is ready for its caller. A larger result has keys of its own, which
+only a retry reads. Once listed as answered (`shared.results.add`), they may be deleted early (answered_results.py)."""
 
 _THREAD: Final = threading.local()
 
@@ -93,6 +97,7 @@ class _Reply(NamedTuple):
     """What an earlier host has said when it was asked for an entity."""
 
     answer: Release
+    """One of "moved": the entity is not there; "send": the call has to run there; and "wait": ask again."""
     handle: HostHandle | None = None
     """For the answer "send": where to send the call. None: to this host."""
 
@@ -127,10 +132,22 @@ class Host(ABC):
         self._process = process
         self._clock = clock
         self._activations = Activations(cls, store, name, plan, process, clock)
+        """The entities in memory. Its `shared` has what they all use, such as the store's client and the threads."""
         self._reporter = HostReporter(self._activations, name, plan, index, process)
+        """Writes this host's status key and metrics, for operators."""
         self._open_counts = self._reporter.open_counts
+        """The open calls, by entity. Other work, such as a delivery, is counted under None."""
         self._dispatcher: Dispatcher | None = None
         self._plans = PlanReader(name, plan, self._activations.shared, clock, self._follow_plan)
+        """What this host knows of the plan:
+
+            own                     the plan of this host's deployment
+            present                 the plan by which calls are routed: normally the last one read. None: there is none
+            is_serving              the last plan that was read names this host
+            was_deployed            that plan or an earlier one has named this host
+            is_replaced             `was_deployed`, and not `is_serving`
+            is_grace_period_over    `graceful_shutdown_timeout_s` has passed since this host was named or replaced
+        """
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(ACTIVATIONS_BY_MESSAGES)
         self._hosts_not_to_ask: set[HostId] = set()
@@ -165,7 +182,8 @@ class Host(ABC):
         return False
 
     @abstractmethod
-    def _cancel(self, reference: CallReference) -> None: ...
+    def _cancel(self, reference: CallReference) -> None:
+        """Cancels a call that this host has forwarded."""
 
     @abstractmethod
     def _kill(self, handle: HostHandle | None, *, restarts: bool) -> None:
@@ -179,7 +197,8 @@ class Host(ABC):
         return await self._serve(CallEnvelope(*_kv_envelope), (args, kwargs), self._activations.shared.results.add)
 
     async def map(self, envelopes: Sequence[CallEnvelope]) -> list[list[RowOutcome]]:
-        """Serves a piece of `Entities.map`: one call of each of several entities (row_group.py)."""
+        """Serves a piece of `Entities.map`: one call of each of several entities (row_group.py). Each envelope has
+        *rows*, and a row holds the arguments for one run of the method."""
         answered: list[SeparateResult] = []
         calls = [self._serve(envelope, ((), {}), answered.append) for envelope in envelopes]
         endings = await asyncio.gather(*calls, return_exceptions=True)
@@ -191,6 +210,7 @@ class Host(ABC):
         return outcomes
 
     async def _serve(self, envelope: CallEnvelope, arguments: Arguments, on_answer: _OnAnswer) -> Any:
+        """Tries a call here until it ends, or forwards it as soon as its destination is another host."""
         with self._counting(envelope.entity_id):
             arrival = await self._receive(envelope, arguments, is_stream=False)
             is_forwarded = envelope.call_id is not None
@@ -239,7 +259,7 @@ class Host(ABC):
 
     async def release(self, request: ReleaseRequest) -> Release | Literal["empty"]:
         """Answers a later deployment's host, as `Activations.release` does. "empty": this host has no entity left."""
-        if not self._activations.is_replaced:
+        if not self._activations.is_replaced:  # the asking host may have seen the new plan first
             await self._plans.read()
         answer = await self._ask_own_activations(request)
         if answer == "send":  # the call is on its way, so this host must not end now
@@ -279,7 +299,8 @@ class Host(ABC):
     # -- where a call runs --------------------------------------------------------------------------------------------
 
     async def _receive(self, envelope: CallEnvelope, arguments: Arguments, *, is_stream: bool) -> Arrival:
-        """Returns when the caller's earlier calls have ended."""
+        """Waits until the caller's earlier calls have ended. Returns the call's `Arrival`, which keeps its id and its
+        arguments from one try to the next."""
         if envelope.call_id:  # another host has forwarded the call, and may have tried it
             task_id = envelope.call_id
             may_be_retry = True
@@ -302,7 +323,7 @@ class Host(ABC):
 
     async def _destination_of_try(self, arrival: Arrival) -> HostHandle | None:
         """Like `_destination`, for the next try of a call."""
-        if arrival.deactivation is not None:
+        if arrival.deactivation is not None:  # the entity was deactivated during the last try
             await self._check_for_successor(arrival.deactivation.cause, arrival.deactivation.rejection)
         return await self._destination(arrival.request)
 
@@ -328,7 +349,7 @@ class Host(ABC):
             "moved"    the next host is asked. After B, the call runs in C
         """
         while not self._activations.is_closed:
-            if not self._plans.is_serving:
+            if not self._plans.is_serving:  # with cached plans, two hosts could pass a call back and forth
                 await self._plans.read()
             plan = self._plans.present
             if plan is None or not plan.hosts:  # the collection is stopped
@@ -389,7 +410,7 @@ class Host(ABC):
     async def _ask_other_host(self, host: HostId, request: ReleaseRequest) -> _Reply:
         """Asks another host. A host that is empty, or fails to answer, is not asked again."""
         try:
-            handle = await self._find(host)
+            handle = await self._find(host)  # None if that host has ended, and the next line then raises
             answer = await self._call_release(handle, request)
             if answer != "empty":
                 return _Reply(answer, handle)
@@ -430,6 +451,7 @@ class Host(ABC):
             await asyncio.sleep(POLL_S)
 
     async def _forwarded_items(self, arrival: Arrival, host: HostHandle) -> AsyncGenerator[Any, None]:
+        """Yields the items of a stream that runs in another host. As in `_serve`, a cancellation waits for its end."""
         references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
         try:
             async for reference in references:
@@ -451,12 +473,13 @@ class Host(ABC):
                             # A message that is gone must not activate its entity, or force a move.
                             if not await self._is_still_stored(message):
                                 return "handled"
+                        # A message is never forwarded. If its entity is in another host, the loop repeats.
                         if await self._destination(ReleaseRequest(entity_id)) is None:
                             on_active = partial(self._loop.call_soon_threadsafe, slot.close)
                             return await self._activations.deliver(entity_id, message, on_active)
                 except Deactivated as ended:
                     await self._check_for_successor(ended.cause, ended.rejection)
-                except DeletionPending as pending:
+                except DeletionPending as pending:  # the entity is deleting itself: try again once its object is gone
                     await self._suspend_delivery(message, until=pending.discarded)
         return "postponed"
 
@@ -466,7 +489,8 @@ class Host(ABC):
         return await asyncio.wrap_future(reading)
 
     async def _suspend_delivery(self, message: DueMessage, until: Latch) -> None:
-        """The delivery stays open meanwhile, so the entity's later messages keep their order."""
+        """Waits for `until`, and tells a test's clock not to wait for this delivery. The delivery stays open meanwhile,
+        so the entity's later messages keep their order."""
         if self._dispatcher is not None:
             with self._dispatcher.suspending(message):
                 await Suspending().wait(until)
@@ -548,6 +572,7 @@ class Host(ABC):
             self._activations.suspects.begin_countdown()
 
     def _has_work(self) -> bool:
+        """Whether a call is open, or a pending `ObjectRef` still keeps an entity here."""
         if self._open_counts:
             return True
         return not self._plans.is_grace_period_over and self._activations.awaits_references()
@@ -558,7 +583,8 @@ class Host(ABC):
 
     def _note_drain(self, left_s: float) -> None:
         """Notes that this replaced host's node stops in `left_s` seconds. Pending references get half of that time, so
-        that the calls which run here meanwhile can end in the other half."""
+        that the calls which run here meanwhile can end in the other half. host_actor.py calls this when Ray announces
+        the stop."""
         until_s = self._clock() + left_s / 2
         self._activations.references_hold_until_s = min(self._activations.references_hold_until_s, until_s)
 
@@ -583,6 +609,7 @@ class Host(ABC):
             self._reporter.record_service(HOST_STOP)
 
     async def _keep_reading_plan(self) -> None:
+        """Reads the plan every second, and ends this host once `_follow_plan` finds that it is no longer needed."""
         while True:
             try:
                 await self._plans.read()
@@ -595,13 +622,14 @@ class Host(ABC):
         self._kill(None, restarts=False)
 
     async def _delete_results(self) -> None:
-        """Has a task of its own, because a deletion waits in an outage."""
+        """Deletes answered results (`_OnAnswer`). Has a task of its own, because a deletion waits in an outage."""
         while True:
             await asyncio.sleep(TICK_S)
             with contextlib.suppress(RuntimeError):  # the process can start no thread
                 await self._activations.shared.results.delete_due()
 
     def _tick(self) -> None:
+        """Deactivates the idle entities, and in a replaced host those whose move is overdue."""
         self._activations.evict()
         # After a burst of calls, the allocator would keep their memory, which lies between that of the entities.
         if self._freed_memory.is_due(self._open_counts.total() * OPEN_CALL_BYTES):

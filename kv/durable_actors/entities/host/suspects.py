@@ -59,6 +59,7 @@ class EntitySuspects:
         self._first_suspect = next(reversed(self._deaths), None)
         """The suspect that began last in the previous process, and so runs first in this one."""
         self._may_others_begin = asyncio.Event()
+        """Set once the first suspect has arrived, or another suspect has waited `ALONE_S` for it."""
         now_s = time.time()
         self._barred_until_s: dict[str, float] = {
             entity_id: until_s for entity_id, until_s in barred_until_s.items() if until_s > now_s
@@ -118,7 +119,8 @@ class EntitySuspects:
                 self._running[entity_id] -= 1
                 if not self._running[entity_id]:
                     del self._running[entity_id]
-                    # Any sooner, the entity's call that kills the host may still be to come.
+                    # The entity has run without a death, so it is no longer a suspect. But during `NOTE_ALL_S` it stays
+                    # one, because the retry of its call that kills the host may still arrive.
                     if time.monotonic() > self._notes_all_until_s:
                         self._deaths.pop(entity_id, None)
                 await self._save()

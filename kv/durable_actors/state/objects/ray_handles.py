@@ -27,12 +27,12 @@ _SAVE_AN_INDEX: Final = (
 def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
     """Saves an actor's handle by the actor's name, or else by its id. Raises `Rejected` for a child in the state.
     `is_state`: False for a call's result, which may be a child."""
-    if type(handle) is ray_objects.DeadHandle:
+    if type(handle) is ray_objects.DeadHandle:  # a load has found the actor dead: keep the form that was saved
         return handle.__reduce__()
     actor = ray_objects.identify(handle)
     if actor.name is not None:
         return load_named_handle, (*actor.name, ray_internals.actor_id_of(handle), ray_objects.cluster_name())
-    if actor.is_owned and is_state:
+    if actor.is_owned and is_state:  # a child: this process has created the actor without a name, and owns it
         raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
     return load_unnamed_handle, ray_objects.encode_handle(handle)
 

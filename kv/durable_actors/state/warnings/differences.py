@@ -3,9 +3,18 @@
 For example, `differences({"self.index": index}, {"self.index": copy})` yields "self.index has length 3, and comes back
 with length 0". The walk follows attributes, items and lengths, breadth first, and visits a bounded number of objects.
 
-A class with pickle methods of its own may drop a cache or rebuild its insides, so a difference in its private
-attributes does not count. The walk must not change the live object, so it calls no Python property, no `__getitem__`
-and no `==` of an unknown class: those may fill a cache, or reorder one.
+losses.py makes the copies during some dirty checks, and turns the differences into warnings.
+
+A class with pickle methods of its own, such as `__getstate__`, may drop a cache or rebuild its insides. So a difference
+in its private attributes does not count. The nearest such class on the path decides. Suppose that `index` and `tree`
+have such methods, and `stats` has none:
+
+    self.index.words          is reported, and blamed on the class of `index`
+    self.index._stats.hits    is not reported
+    self.index._tree.nodes    is reported, and blamed on the class of `tree`
+
+The walk must not change the live object, so it calls no Python property, no `__getitem__` and no `==` of an unknown
+class: those may fill a cache, or reorder one.
 """
 
 from __future__ import annotations
@@ -33,8 +42,11 @@ ARRAY_ITEMS: Final = 10_000
 _CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
 _COMPOUND: Final = (TypeKind.TUPLE, TypeKind.FROZEN_STRUCT, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
 DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
-"""The kinds that are compared. The others, such as locks and tables, are saved in their own way, or are no state."""
+"""The kinds that are compared. The others, such as locks and tables, are saved in their own way, or are no state.
+`CONSTANT` is a value such as a date, `FROZEN_STRUCT` a frozen dataclass or a named tuple, and `MUTABLE` an object of
+any class that kinds.py does not list."""
 _ABSENT: Final = object()
+"""Stands for an attribute or an item that the copy lacks."""
 
 
 class Difference(NamedTuple):
@@ -79,13 +91,14 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
     seen: set[tuple[int, int, bool]] = set()
     for pair in pairs:  # the list grows, and keeps alive the objects whose ids are in `seen`
         how = None
-        key = (id(pair.live), id(pair.copy), pair.is_public)
+        key = (id(pair.live), id(pair.copy), pair.is_public)  # a private visit must not hide a later public one
         with contextlib.suppress(Exception):  # `__len__` may raise anything, and a thread may change a container
             if key in seen or not _is_compared(pair):
                 continue
             has_parts = kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT)
             if has_parts:
                 seen.add(key)
+            # An object with pickle methods of its own takes the blame for itself and its parts.
             has_own_pickle = _is_of_one_class(pair) and decides_its_pickle(pair.live)
             current = pair._replace(cause=type(pair.live)) if has_own_pickle else pair
             how = _how_it_differs(current)
@@ -186,7 +199,8 @@ def _attributes(value: Any, has_own_pickle: bool) -> dict[str, Any]:
 
 
 def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yields the key as text, the live item and the copy's item."""
+    """Yields the key as text, the live item and the copy's item. The text is "..." if there is no key to show.
+    Only an int, a str or bytes is looked up in the copy, because any other lookup could call an unknown `==`."""
     base = _container_base(live)
     if base in (set, frozenset):
         for item in islice(base.__iter__(live), 2 * END_ITEMS):
