@@ -14,7 +14,8 @@ def delete_durable(store: Client, key: str) -> bool:
 
     If the actor is still running, it continues with the initial values of its attributes. Messages of other senders
     that wait for the actor are deleted too, and logged. If this call is interrupted, call it again to free the
-    remaining space. A deletion takes at least 0.15 s, in which the actor's lease ends.
+    remaining space. A deletion takes at least 0.15 s, after which a running actor no longer answers reads from its old
+    state.
 
     For the key of an entity, this function does what `Entities.delete` does.
 

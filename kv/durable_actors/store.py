@@ -52,6 +52,7 @@ def thread_waiter_of(store: Client) -> Waiter:
 
 
 def loop_waiter_of(store: Client) -> Waiter:
+    """Returns the way in which the client's calls wait on an event loop."""
     return LoopWaiter(store._calls)
 
 
@@ -166,6 +167,7 @@ class EncodedCommit:
         return commit
 
     def add(self, other: EncodedCommit) -> None:
+        """Joins the other commit to this one, so that the store applies both or neither."""
         self.versions += other.versions
         self.changes |= other.changes
         self.ttls_ms |= other.ttls_ms
@@ -176,8 +178,11 @@ class EncodedCommit:
         by the overdraft. `if_empty`: a further condition, that no key begins with any of these prefixes."""
         conditions: list[Any] = [(ConditionKind.VERSION_IS, key, version) for key, version in self.versions]
         for prefix in if_empty:
+            # The condition holds if a scan of the whole prefix finds no key.
             conditions.append((ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0)))
-        request = store._requests.commit_encoded(conditions, self.changes, {}, {}, {}, ttls_ms=self.ttls_ms)
+        request = store._requests.commit_encoded(
+            conditions, self.changes, otherwise={}, found={}, leases={}, ttls_ms=self.ttls_ms
+        )
         return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
 
 

@@ -192,7 +192,8 @@ def _read_small_keys(
         names += [keys.head, keys.notes]
     found = store.get_many(names, timeout_s=_left_s(until_s))
     for key, keys in page.items():
-        head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None
+        # `get_many` returns no versions, and the listing needs none.
+        head = ActorHead.decode(Versioned(found[keys.head], version=0)) if keys.head in found else None
         actor_id = None if head is None else head.actor
         notes = ActorNotes.of_actor(actor_id, found.get(keys.notes))
         yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
@@ -281,7 +282,8 @@ def _describe(
 
 
 def _attribute_names(manifest: ActorManifest, prefix: str, found: Mapping[str, object]) -> Iterable[str]:
-    """Returns the names in the state's index, or else those in its manifest. `found`: the values of `_INDEX_KEYS`."""
+    """Returns the names in the state's index. Without an index, returns the attributes that `__init__` has created,
+    which the manifest lists. `found`: the values of `_INDEX_KEYS`."""
     stored = {name: found[prefix + name] for name in _INDEX_KEYS if prefix + name in found}
     index = open_bundles(stored).get(INDEX)
     if not isinstance(index, bytes):
@@ -314,6 +316,7 @@ def _read_host_statuses(store: Client, name: str, plan: CollectionPlan, until_s:
 
 
 def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
+    """Combines what the hosts have written to the store with what Ray says of their actors."""
     hosts = _read_host_statuses(store, name, plan, until_s)
     rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
     statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
@@ -343,6 +346,7 @@ def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterato
     messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
     for key, value in islice(messages, KEYS_AT_ONCE):
         message = StoredMessage.summary_of(value)
+        # A message without a delay has `due_ms` 0. A failed message waits for an operator, and so is never due.
         if (message.due_ms or message.sent_ms) < overdue_ms and not is_failed_message(key):
             yield target_of_message(key).removeprefix(prefix)
 
@@ -355,7 +359,7 @@ def _describe_collection(store: Client, collection: ListedCollection) -> Durable
         collection.key,
         collection.plan.class_name,
         collection.plan.version,
-        (),
+        fields=(),
         status=collection.status,
         restarts=collection.restarts,
         size_bytes=value_bytes[data_prefix(prefix)],

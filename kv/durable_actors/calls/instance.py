@@ -58,12 +58,21 @@ _CANCELLATIONS_AND_EXITS: Final = (asyncio.CancelledError, KeyboardInterrupt, Sy
 
 
 class DurableInstance(ObjectLifecycle):
-    """Runs the calls of one durable actor or entity. The base class builds the object on which they run.
-    Thread-safe."""
+    """Runs the calls of one durable actor or entity. Thread-safe.
+
+    The base class builds the object on which they run: `ready` returns the present `LiveObject`, and first builds one
+    if there is none or it is discarded. The methods below pass these values along:
+
+    - `call` tracks one run. `call.stage.has_run` says that its body has begun. A *part* of a call is some or all of its
+      changes, or its record. `call.commit.has_part` says that the store holds a part of this run, and
+      `call.has_committed_part` also counts the call's earlier runs in this process.
+    - `hooks` has the steps in which an entity's call differs from an actor's, such as how it gets its id.
+    - `measured` only collects the call's timings and outcome, for metrics and recorded runs."""
 
     def __init__(self, construction: Construction, settings: DurableSettings, dependencies: Dependencies) -> None:
         super().__init__(construction, settings, dependencies)
         self._concurrency_hint = ConcurrencyHint(self._class_name)
+        """Advises `max_concurrency` if the actor spends most of its time waiting for commits."""
         warn_of_loop_timers(construction.cls)
         self._open_calls: dict[str, Latch] = {}
         """By id, the open calls that may release the mutex before their end. Each latch opens when its call has
@@ -82,8 +91,7 @@ class DurableInstance(ObjectLifecycle):
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor.
 
-        `stream`: given only for the call of a generator method. `hooks`: the steps in which an entity's call
-        differs."""
+        `stream`: given only for the call of a generator method."""
         measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
             self._dependencies.before_call()
@@ -105,7 +113,8 @@ class DurableInstance(ObjectLifecycle):
         kwargs: dict[str, Any],
         hooks: CallHooks = ACTOR_HOOKS,
     ) -> BodyEnding:
-        """Runs a generator method as one call, and hands each item to `emit` (generators.py). Returns the ending."""
+        """Runs a generator method as one call, and returns the ending. This coroutine suspends at each item, and
+        generators.py, which drives the coroutine, yields that item to the caller."""
         stream = StreamProgress()
         try:
             ending = await self.call(waiter, method, args, kwargs, stream, hooks)
@@ -129,13 +138,15 @@ class DurableInstance(ObjectLifecycle):
     ) -> BodyEnding:
         """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
+        # A `kv.once` call takes its id from the argument that `once_by` names, and the fingerprint is a hash of the
+        # other arguments. Such a call keeps the mutex to its end, so its repeat waits for the mutex.
         if method.once_by is not None:
             once_id, fingerprint = identify(method, *arguments)
             call = ActorCall(name, once_id, fingerprint, method, stream=None, measured=measured)
             measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments, hooks)
         call_id = None if method.is_delivery else hooks.call_id(self.process, method)
-        call = ActorCall(name, call_id, None, method, stream, measured)
+        call = ActorCall(name, call_id, once_fingerprint=None, method=method, stream=stream, measured=measured)
         measured.identified(call.id, is_once=False)
         # A repeat must not run while its first run is open. Two kinds of call need no latch for that: a call without an
         # id has no repeats, and a call that keeps the mutex to its end makes its repeat wait for the mutex.
@@ -147,7 +158,7 @@ class DurableInstance(ObjectLifecycle):
             open_call_ended = self._open_calls.setdefault(call.id, ended)
             if open_call_ended is ended:
                 break
-            call.is_duplicate = True
+            call.is_duplicate = True  # so that decision.py does not take this repeat for one of `retry_exceptions`
             await waiter.wait(open_call_ended)
         try:
             return await self._call(waiter, method, call, arguments, hooks)
@@ -166,13 +177,14 @@ class DurableInstance(ObjectLifecycle):
         3. A `kv.send` or `kv.enqueue` of the method has failed, and nothing of the call is committed: the ending is
            that error, with the method's traceback.
         4. The committer has blamed this call (`call.failure`), or the call is a stream that has sent an item: the call
-           raises. A store that is down or gone is not held against a resumable call with a committed part.
+           raises. But a resumable call with a committed part goes to case 5 if the store is down or gone (`NO_STORE`),
+           so that an outage does not end a long loop.
         5. The call was undone through no fault of its own: the next pass runs it on a new object."""
         spare_arguments: Arguments | None = arguments
         """The arguments for the next run of the body. None: they could not be copied, so the body cannot run again."""
         while True:
             if method.is_resumable:
-                live = await self.ready_to_resume(waiter, call, hooks)
+                live = await self.ready_to_resume(waiter, call, hooks)  # a begun call waits out a missing store
             else:
                 live = await self.ready(waiter, call, hooks)
             run_arguments = spare_arguments
@@ -181,10 +193,10 @@ class DurableInstance(ObjectLifecycle):
             if await self._wait_for_commit(waiter, live, call, checkpoint, hooks):
                 if ending.failure is not None and self.process.retries_exceptions:
                     _note_raised(live, call)
-                self._crashes.note_answer(call)
+                self._crashes.note_answer(call)  # the actor does useful work, so its next restart may be quick
                 return ending
             # The checkpoint was not committed. `call.failure` is set if this call has to report the cause.
-            with call.reading_failure():
+            with call.reading_failure():  # afterwards drops `call.failure`, whose traceback keeps the discarded object
                 if isinstance(ending.failure, _CANCELLATIONS_AND_EXITS) and not live.scheduler.has_cancelled(call):
                     return ending  # case 1: stopped from outside, and not because its object was discarded
                 if call.failure is not None and call.commit.has_part and not call.stage.has_run:
@@ -237,10 +249,11 @@ class DurableInstance(ObjectLifecycle):
         """Decides what becomes of the call on this object (decision.py), and does that under the mutex. Returns the
         ending, and the checkpoint that has to be committed before the ending may leave. Even a checkpoint without
         changes checks that this process owns the state, because a restore may have undone a record."""
+        # The scope says to which call the running code, and each task that it starts, belongs.
         # Suppose that the `kv.once` method `pay(id)` invokes `super().pay(id)`. With the id in the scope, nested.py
         # runs the inner method within this call, and does not look for a record.
         once_ids = frozenset[str]() if call.once_fingerprint is None else frozenset({str(call.id)})
-        with live.scheduler.scoped(Scope(call, None, once_ids)):
+        with live.scheduler.scoped(Scope(call, hold=None, once_ids=once_ids)):
             await _begin_first_step(waiter, live, call)
             try:
                 record = None
@@ -253,7 +266,7 @@ class DurableInstance(ObjectLifecycle):
                     self._before_new_call(call, method)
 
                 # Decide, and answer at once if the method must not run.
-                loss = hooks.record_loss(self.process, live, method)
+                loss = hooks.record_loss(self.process, live, method)  # whether a record may be expired or deleted
                 decision = decide(call, record, loss, has_arguments=arguments is not None)
                 if isinstance(decision, RejectCall):
                     return _rejected(live, call, decision)
@@ -272,13 +285,13 @@ class DurableInstance(ObjectLifecycle):
                 objection = live.objection_to_answer(call)  # such as that another call is deleting the entity
                 if objection is not None and not isinstance(ending.failure, _CANCELLATIONS_AND_EXITS):
                     ending = BodyEnding(failure=objection)
-                must_record = needs_record(call, record, ending)
+                must_record = needs_record(call, record, ending)  # even without a change, as for `kv.once`
                 return ending, live.end_call(
                     call, ending, must_record=must_record, skips_owner_check=call.may_skip_owner_check
                 )
             finally:
                 live.close_call(call)
-                live.scheduler.end_step()
+                live.scheduler.end_step()  # releases the mutex
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
         """Called before a call that has no record. Write-behind raises `ChangesLost` here, if answered calls were
@@ -319,7 +332,7 @@ class DurableInstance(ObjectLifecycle):
                     f"{call.name} has returned a generator, which would run after the call's commit: let the method, "
                     "and the wrapper of each decorator on it, `yield` the items instead"
                 )
-        except ObjectDiscarded:
+        except ObjectDiscarded:  # has stopped a sync method whose object was discarded midway
             return BodyEnding(failure=call.error())
         except BaseException as failure:
             if isinstance(failure, Exception) and live.is_outgoing_error(failure):
@@ -366,7 +379,7 @@ async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCal
         # A call that was undone once waits until no other call's checkpoint is queued, including those that
         # write-behind has deferred. Otherwise the rejection of such a checkpoint could undo this call a second time.
         if call.earlier_runs.exist:
-            with live.scheduler.as_holder():
+            with live.scheduler.as_holder():  # for the dirty check, whose `__getstate__` may invoke methods
                 live.queue_deferred()
             await live.committer.drain(waiter)
     except BaseException:
@@ -376,7 +389,8 @@ async def _begin_first_step(waiter: CallWaiter, live: LiveObject, call: ActorCal
 
 
 def _rejected(live: LiveObject, call: ActorCall, rejection: RejectCall) -> tuple[BodyEnding, StateCheckpoint]:
-    """Raises the rejection's error at once, or returns it with a checkpoint that checks who owns the state."""
+    """Returns the rejection's error with a checkpoint that checks who owns the state. An error that does not depend on
+    the stored state needs no such check, and is raised at once."""
     if not rejection.checks_owner:
         call.log_final_error(rejection.error)
         raise rejection.error
@@ -406,6 +420,8 @@ def _note_raised(live: LiveObject, call: ActorCall) -> None:
 
 
 def _final_error(call: ActorCall) -> Exception:
+    """Returns the error of case 4 of `_call`, which is usually `Interrupted` if a part of the call stays committed.
+    Logs the error of a resumable call, for which often no caller waits."""
     error = call.error()
     call.log_final_error(error)
     return error

@@ -20,6 +20,9 @@ commit bundles all paths, and raises the manifest's format, so that an earlier r
 
 A full store still takes a commit that does not grow the state, out of the *overdraft*: some space beyond the quota.
 `Bundles.growth_bytes` decides what counts as growth when values are compressed.
+
+The file has three sections: reading bundles, the rules for which paths share a bundle, and writing (`Bundles`).
+`Changes` is a dict of new values, in which `MISSING` stands for a removal.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ SAMPLED_BYTES_MIN: Final = 1024
 SAMPLE_SLICES: Final = 8
 SLICE_BYTES: Final = 128
 COMPRESSIBLE_RATIO_MAX: Final = 7 / 8
+"""A larger value is bundled if a sample of it, 8 slices of 128 bytes, compresses to this share of the sample's size."""
 JITTER_BYTES_MIN: Final = 64
 JITTER_SHARE: Final = 0.02
 JITTER_BYTES_MAX: Final = 1024
@@ -120,6 +124,7 @@ def _open(stored: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, _Bundle]
 
 
 def _decode(data: bytes) -> _Contents:
+    """Returns the contents of a stored bundle, which is a msgpack map compressed by zlib. Raises `ValueUnreadable`."""
     decompressor = zlib.decompressobj()
     try:
         raw = decompressor.decompress(data, RAW_BYTES_MAX + 1)
@@ -135,6 +140,7 @@ def _decode(data: bytes) -> _Contents:
 
 
 def _number_of(name: str) -> int:
+    """Returns 26 for the bundle "b/1a"."""
     try:
         return int(name.removeprefix(BUNDLES), 16)
     except ValueError:
@@ -281,6 +287,7 @@ class Bundles:
         `may_convert` says, as when an entity's state was copied to a durable actor."""
         values, bundles = _open(stored)
         if bundles or manifest.format >= BUNDLED_FORMAT:
+            # Fill the fields as if one commit had just written the whole state.
             self.apply(AttributesUpdate(values, own_keys={}, bundles=dict(bundles), converts=True))
         elif may_convert:
             self._values_to_convert = dict(values)
@@ -292,7 +299,8 @@ class Bundles:
         self._values_to_convert = None
 
     def count_touched(self, changes: Changes) -> int:
-        """Estimates how many bundles `prepare` would compress."""
+        """Estimates how many bundles `prepare` would compress. committer.py keeps a commit with many of them out of a
+        shared commit, whose other entities would have to wait for zlib."""
         if not self._is_converted:
             return 0
         return len({self._bundle_of.get(path) or _table_of(path) or path for path in changes})
@@ -322,7 +330,10 @@ class Bundles:
         return update
 
     def _place_changes(self, changes: Changes, stored_paths: Container[str]) -> AttributesUpdate:
-        """Takes each changed path out of its old place, and puts the new value into a bundle or under its own key."""
+        """Takes each changed path out of its old place, and puts the new value into a bundle or under its own key.
+        `stored_paths`: the paths that exist before the commit.
+
+        If the new place is the old one, the new value overwrites the `MISSING` that has taken the path out."""
         update = AttributesUpdate(changes, own_keys={})
         # The changes of each bundle. A bundle that has no name yet is listed under its table, or under its only path.
         edits = defaultdict[str, Changes](dict)
@@ -349,6 +360,7 @@ class Bundles:
             if all(value is MISSING for value in edit.values()):
                 new_bytes = sum(len(bundle.data) for bundle in packed)
                 update.removals_growth_bytes += max(0, new_bytes - len(self._bundles[name].data))
+            # Any other `name` is a stand-in of `_choose_bundle`, such as "t/0", whose bundles all need new names.
             if name.startswith(BUNDLES):
                 update.bundles[name] = packed.pop(0) if packed else None
             for bundle in packed:
@@ -364,6 +376,7 @@ class Bundles:
         if value is MISSING or _has_own_key(path, value, bundled_bytes):
             return None
         is_small_attribute = _is_small_attribute(path, _size_bytes(value))
+        # A path stays in its bundle, unless it is an attribute that has crossed `SMALL_ATTRIBUTE_BYTES_MAX`.
         if path in self._bundle_of and is_small_attribute == _is_small_attribute(path, bundled_bytes):
             return self._bundle_of[path]
         if is_small_attribute:
@@ -381,6 +394,7 @@ class Bundles:
     def _edited(self, name: str, edit: Changes) -> _Contents:
         """Returns the contents of a bundle after these changes."""
         old = self._bundles.get(name)
+        # Decompress the old bundle only if one of its values stays.
         if old is not None and not all(path in edit for path in old.paths):
             edit = _decode(old.data) | edit
         return {path: value for path, value in edit.items() if value is not MISSING}
@@ -402,6 +416,7 @@ class Bundles:
         old_bytes = sum(len(self._bundles[name].data) for name in update.bundles if name in self._bundles)
         new_bytes = sum(len(bundle.data) for bundle in update.bundles.values() if bundle is not None)
         jitter_bytes = min(max(int(JITTER_SHARE * old_bytes), JITTER_BYTES_MIN), JITTER_BYTES_MAX)
+        # Add the paths with keys of their own, because a value may move between a bundle and such a key.
         old_bytes += sum(self._sizes.get(path, 0) for path in update.own_keys if path not in self._bundle_of)
         new_bytes += sum(map(_size_bytes, update.own_keys.values()))
         # The paths can grow by more than the pickles, even without bundles: by a diff that removes an item, or by the
@@ -433,7 +448,7 @@ class Bundles:
                 self._sizes.pop(path, None)
             else:
                 self._sizes[path] = _size_bytes(value)
-        for name in sorted(update.bundles, key=_number_of):
+        for name in sorted(update.bundles, key=_number_of):  # a table's newest bundle has to come last
             bundle = update.bundles[name]
             if bundle is None:
                 self._note_removed(name)

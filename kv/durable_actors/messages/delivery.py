@@ -27,6 +27,9 @@ A message has no caller who would get the method's exception. So the outcome is 
     has changes that cannot be committed         are undone     gets one more attempt, and runs again after a pause
     is cancelled at a lock, without a change     -              stays first in line, and runs again (lock_waits.py)
 
+The last row avoids a deadlock. Suppose that a suspended call holds `self.lock`, and the message's method waits for that
+lock. The delivery keeps the mutex, so that call could never release the lock. So `LockWaits` cancels the method.
+
 A failed message runs again only if an operator repeats it. "One more attempt" increments the stored `attempts`.
 
 `deliver` is the entry point. `_Delivery` makes the call on the target, and `_Run` takes the three steps inside that
@@ -85,7 +88,8 @@ async def deliver(
     has_queue: Callable[[], bool] = lambda: False,
     hooks: CallHooks = ACTOR_HOOKS,
 ) -> DeliveryOutcome:
-    """Applies a message, unless it is no longer waiting.
+    """Applies a message, unless it is no longer waiting. Returns "postponed" if the message stays first in line, and
+    "handled" if the target's next message may run, even after a failed attempt.
 
     Raises the errors that any call of the target can raise, such as an outage of the store. An error that the message
     itself has caused is stored with the message instead.
@@ -112,7 +116,7 @@ class _Delivery:
         self._has_own_process = instance.process.has_own_process
         """Whether the target is a Ray actor, which its method may end. False for an entity, and outside Ray."""
         self._last_run: _Run | None = None
-        """The last run. None: the call has not reached an object."""
+        """The last run, which `_run_async` sets during `instance.call`. None: the call has not reached an object."""
         # `is_stale` lets a delivery that does nothing skip the comparison of the head key. After a deletion of the
         # state, that comparison would fail, and the target would load again and so create the state anew.
         self.method = Method(
@@ -121,12 +125,16 @@ class _Delivery:
             is_async=instance.is_async,
             may_suspend=instance.is_async,
             is_stale=True,
-            is_exclusive=True,
+            is_exclusive=True,  # keeps the mutex across awaits
             is_delivery=True,
         )
 
     async def run(self, instance: DurableInstance, waiter: CallWaiter, hooks: CallHooks) -> DeliveryOutcome:
-        """Makes the call, and stores a failed attempt."""
+        """Makes the call, and stores a failed attempt.
+
+        An ordinary exception of the message's method does not fail the call: `_Run` keeps it in `failure`, and it is
+        reported at the end. If the call itself raises, an attempt is stored only if the message is at fault, as when
+        its changes cannot be saved. Any other error goes to the caller of `deliver`."""
         try:
             ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
             # The second try of step 1. Suppose that an object sends a message to itself, and the dispatcher sees the
@@ -134,7 +142,7 @@ class _Delivery:
             # Without a second call, the target's next message would overtake this message.
             if self._last_run is not None and self._last_run.stage == "key is changing":
                 ending = await instance.call(waiter, self.method, (), {}, hooks=hooks)
-            ending.unwrap()
+            ending.unwrap()  # raises the call's exception, if any
         except KeyChanged:  # the message was removed or rewritten during the run, so the run was undone
             return "handled"
         except BaseException as failure:
@@ -166,11 +174,14 @@ class _Delivery:
         del self._last_run, self.method
 
     def _run_sync(self, actor: object) -> None:
+        """The body of `method` for a sync class, in which `_run_async` never suspends, and so needs no event loop."""
         run(self._run_async(actor))
 
     async def _run_async(self, actor: object) -> None:
+        """The body of `method`, which the instance runs under the mutex like a method of the user."""
         live = live_object_of(actor)
         assert live is not None
+        # calls/watchdog.py calls this regularly, to warn if the message keeps other calls waiting.
         live.scheduler.call.warn_if_slow = BlockedCalls(live, self._has_queue).check
         self._last_run = _Run(live, self._due, has_own_process=self._has_own_process)
         await self._last_run.apply()
@@ -206,8 +217,9 @@ class _Run:
         if found is None or found.version != self._due.version:
             return
 
-        self._message = StoredMessage.decode_leniently(found.value)
+        self._message = StoredMessage.decode_leniently(found.value)  # `_invoke` reports a damaged message
         self.stage = "invoked"
+        # An object's own timer that changes no attribute does not count as a use of the state (commit/committer.py).
         is_delayed = bool(self._message.due_ms or timer_of_message(self._due.key))
         self._call.is_timer = is_delayed and self._message.sender is None
         # From here on the call compares the head key, even if the method raises without a change. The method may raise
@@ -265,10 +277,11 @@ class _Run:
         if self._has_own_process and isinstance(failure, ACTOR_EXITS):
             self._delete_key()  # otherwise the message would also end the next actor that loads this state
             raise failure
+        # Run a dirty check now. The call's own flag covers earlier checks, and the messages that the method has sent.
         has_changed = nested.has_changed(live) or self._call.has_changed
         if isinstance(failure, asyncio.CancelledError) and _is_cancelled_from_outside(live):
             if has_changed:  # the event loop ends: as in a crash, half of the method must not take effect
-                live.committer.close()
+                live.committer.close()  # accepts no further checkpoint of this object
             raise failure
         if has_changed:
             await self._keep_as_failed(failure)
@@ -280,10 +293,10 @@ class _Run:
 
     def _delete_key(self) -> None:
         """Adds the removal of the message's key to the next checkpoint, on the condition of the key's version."""
-        # The third field is the store's growth in bytes, which is negative for a removal.
-        removal = KeyChange(self._due.key, MISSING, -self._message_bytes(), self._due.version)
+        # `size_bytes` is the store's growth, which is negative for a removal.
+        removal = KeyChange(self._due.key, MISSING, size_bytes=-self._message_bytes(), if_version=self._due.version)
         self._live.enqueue(removal)
-        items = self._live.unsent.outgoing
+        items = self._live.unsent.outgoing  # the writes for the next checkpoint, of which `removal` is now the last
         # Move the removal before the method's own messages. A timer's method may have set the same timer again, and
         # only the last change of a key takes effect.
         if len(items) > 1:

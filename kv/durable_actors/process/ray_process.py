@@ -1,4 +1,4 @@
-"""`RayProcess`: the `Process` of a Ray actor. interface.py says what each method means, and this file how Ray is asked.
+"""`RayProcess`: the `Process` of a Ray actor. It answers the runtime's questions about the actor and the running call.
 
 The answers come from two sources:
 
@@ -78,7 +78,8 @@ def call_own_actor(method: str, argument: object) -> Future[Any]:
 
 
 def current_job() -> str:
-    """Implements `Process.job`. Every cluster counts its job ids from 1, so the hash includes the cluster's name."""
+    """Returns 16 hex digits that identify the Ray job. Every cluster counts its job ids from 1, so the hash includes
+    the cluster's name."""
     job = ""
     if connection() is not None:
         job = f"{runtime_context().get_session_name()} {runtime_context().get_job_id()}"
@@ -92,7 +93,8 @@ def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
 
 
 def is_running(actor_id: str) -> bool:
-    """Implements `Process.is_running`. False if this process is not connected to Ray. Raises `HeadUnreachable`."""
+    """Whether Ray knows the actor, and does not report it as dead. False if this process is not connected to Ray.
+    Raises `HeadUnreachable`."""
     if connection() is None:
         return False
     row = _actor_row(actor_id)
@@ -130,10 +132,10 @@ class StreamFailed(BaseException):
 
 
 class RayProcess:
-    """The `Process` of a Ray actor."""
+    """The `Process` of a Ray actor. interface.py has the full contract of each member."""
 
     has_neighbours = False  # no other durable object shares the process
-    retries_exceptions = True
+    retries_exceptions = True  # with `retry_exceptions`, Ray repeats a call that has raised, under its old id
 
     def __init__(self) -> None:
         self._context = runtime_context()
@@ -143,7 +145,7 @@ class RayProcess:
         self.former_key: str | None = None
         """The key that releases before 1.0.0 gave this actor, if `default_key` finds that it differs."""
         self.cluster: str | None = self._context.get_session_name()
-        self.has_own_process = True
+        self.has_own_process = True  # so the object may exit the process to get a restart
         self._history_key = f"durable-crashes-{self.actor_id[:5]}"
         """Where `write_history` puts its text, in the key-value store of Ray's head.
 
@@ -154,6 +156,7 @@ class RayProcess:
         """The job's anonymous namespace, if `default_key` has left it out of the key; else None."""
 
     def default_key(self) -> str:
+        """Returns the state's key, by the table at the top of this file. Sets `_omitted_namespace` and `former_key`."""
         name: str = self._context.get_actor_name()
         if not name:
             return self.private_key
@@ -185,12 +188,16 @@ class RayProcess:
         return current_job()
 
     def is_detached_in_namespace(self) -> bool:
+        """Whether the actor is detached, in a namespace that its user has chosen. Such an actor may continue from
+        another job's state. Call `default_key` first."""
         if self._omitted_namespace is not None:
             return False
         row = _actor_row(self.actor_id)
         return row is not None and row.owner_worker_id is None  # only a detached actor has no owner
 
     def is_restarted(self) -> bool:
+        """Whether the actor may have had an earlier process, in which an arriving call may have run. True if
+        unknown."""
         try:
             with head_timeout():
                 return ask_head(was_restarted)
@@ -198,6 +205,7 @@ class RayProcess:
             return True
 
     def will_restart(self) -> bool:
+        """Whether Ray would restart the actor if this process exited. True if unknown."""
         with contextlib.suppress(HeadUnreachable):
             row = _actor_row(self.actor_id)
             has_used_all_restarts = row is not None and 0 <= row.max_restarts <= row.restarts  # -1 means no limit
@@ -205,6 +213,7 @@ class RayProcess:
         return True
 
     def is_dead(self, actor_id: str) -> bool:
+        """Whether Ray reports that actor as permanently dead, so that its state may be deleted or taken over."""
         with contextlib.suppress(HeadUnreachable):
             row = _actor_row(actor_id)
             return row is not None and row.state == "DEAD"
@@ -214,12 +223,14 @@ class RayProcess:
         return is_running(actor_id)
 
     def is_unknown(self, actor_id: str) -> bool:
+        """Whether Ray answers that it has no such actor, as for an actor of an earlier cluster."""
         # If the head has no row even for this process's own actor, then a missing row proves nothing.
         with contextlib.suppress(HeadUnreachable):
             return _actor_row(actor_id) is None and _actor_row(self.actor_id) is not None
         return False
 
     def is_other_tenant(self, actor_id: str) -> bool:
+        """Whether that actor, which uses this actor's key, is an unrelated one whose state must not be taken over."""
         # Two jobs without a namespace may each have an actor "counter", and both actors get the key "counter". The
         # other actor is such an unrelated user of the key if it is alive, and in another namespace than this job's.
         if self._omitted_namespace is None:
@@ -228,15 +239,18 @@ class RayProcess:
         return row is not None and row.state != "DEAD" and row.namespace != self._omitted_namespace
 
     def call_id(self, method: str) -> str | None:
+        """Returns the id that the running call of `method` shares with its retries, or None if the call has no id."""
         # One Ray task can run several methods, as `handle.__ray_call__.remote(function)` does. With one id for all, the
         # second method would look like a retry of the first. So only the method that Ray has invoked gets the id.
         _, _, invoked_method = self._context.get_task_function_name().rpartition(".")
         return self._context.get_task_id() if invoked_method == method else None
 
     def is_retry(self) -> bool:
+        """Whether the running call is a retry. Ray tells this only to a sync actor."""
         return ray_internals.attempt_number() > 0
 
     def read_history(self) -> str | None:
+        """Returns the last text of this actor's `write_history`, or None if there is none or it is lost."""
         with contextlib.suppress(HeadUnreachable, RayError), head_timeout():
             entry = ray_internals.read_from_head(self._history_key) or b""
             writer, _, text = entry.decode().partition(" ")
@@ -244,15 +258,18 @@ class RayProcess:
         return None
 
     def write_history(self, text: str) -> None:
+        """Leaves a text for the actor's next process, such as the calls that are running (start/crashes.py)."""
         with contextlib.suppress(HeadUnreachable, RayError), head_timeout():
             ray_internals.write_to_head(self._history_key, f"{self.actor_id} {text}")
 
     def takes_one_call_at_a_time(self) -> bool:
+        """Whether this is a sync actor with `max_concurrency=1`. Call this in the thread of a running call."""
         # Ray does not tell an actor its `max_concurrency`, but the thread shows it. Only an actor that takes one call
         # at a time runs its calls in the main thread. A threaded or async actor runs them in other threads.
         return threading.current_thread() is threading.main_thread()
 
     def failed_stream(self, failure: Exception) -> BaseException:
+        """Returns what a generator method must raise so that its caller gets `failure` even in a retry."""
         # A `RayTaskError` wraps the exception of another task that the method has waited for. Pass on that exception,
         # as Ray does, so that the caller can catch it by its class.
         failed = StreamFailed(failure.cause if isinstance(failure, RayTaskError) else failure)
@@ -260,9 +277,11 @@ class RayProcess:
         return failed
 
     def restart(self) -> None:
+        """Exits without answering the open calls. Ray starts a new process, and retries them there."""
         os._exit(1)
 
     def end(self) -> None:
+        """Ends the actor permanently after `END_AFTER_S`, as when another actor has taken over its state."""
         # Use `ray.kill`, and not `ray.actor.exit_actor`. That function works only in the thread of a call, and the
         # caller would get Ray's error instead of ours, which says why the actor has ended.
         timer = threading.Timer(END_AFTER_S, ray.kill, args=[self._context.current_actor], kwargs={"no_restart": True})

@@ -37,7 +37,8 @@ class _Ticket:
 
 
 class BodyMutex:
-    """A first-come, first-served mutex for threads and coroutines. Thread-safe."""
+    """A first-come, first-served mutex for threads and coroutines, under which the *bodies* of the user's methods run.
+    Thread-safe."""
 
     def __init__(self, *, is_used_on_a_loop: bool) -> None:
         """`is_used_on_a_loop`: whether the durable class is async, so that its calls run on an event loop."""
@@ -59,7 +60,7 @@ class BodyMutex:
         Raises `UseAio` if sync code would have to wait in an async object's event loop, which the holder may need."""
         if self.try_acquire(name, call):
             return
-        # `may_call_store` is false in the thread of an event loop.
+        # Sync code has a `Blocking` waiter, whose `may_call_store` is false in the thread of an event loop.
         would_block_the_loop = self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store
         if would_block_the_loop:
             raise UseAio(
@@ -101,13 +102,17 @@ class BodyMutex:
         return len(self._tickets) > 1
 
     def is_contended_for_long(self) -> bool:
-        """Whether the holder has kept others waiting for `SLOW_SYNC_S`. Only the holder may call this."""
+        """Whether the holder has kept others waiting for `SLOW_SYNC_S`. Only the holder may call this.
+        calls/progress.py then warns of a method that cannot release the mutex because a `threading` lock is held."""
         since_s = self._tickets[0].blocks_since_s
         return since_s is not None and time.monotonic() - since_s >= SLOW_SYNC_S
 
     def check_holder(self, waiting: ActorCall | None = None) -> float:
         """Warns once if the holder has kept others waiting for too long. Returns the seconds until the next check.
-        `waiting`: the call that waits for the mutex, if the waiting code is a call."""
+        `waiting`: the call that waits for the mutex, if the waiting code is a call.
+
+        There are two warnings. In a sync actor with threads, a waiting call explains after 1 s (`SLOW_SYNC_S`) that
+        sync methods run one at a time. After 10 s (`SLOW_S`), any waiting code warns of a possible deadlock."""
         with self._lock:
             if not self._tickets:
                 return SLOW_S
@@ -126,7 +131,7 @@ class BodyMutex:
             if holder.call is not None:
                 _warn_of_sync_method(holder.call)
         if blocked_s < SLOW_S:
-            check_every_s = SLOW_SYNC_S if is_threaded else SLOW_S
+            check_every_s = SLOW_SYNC_S if is_threaded else SLOW_S  # the next holder may need the first warning
             return min(SLOW_S - blocked_s, check_every_s)
         warn_once(
             "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
@@ -139,7 +144,8 @@ class BodyMutex:
 
 
 def _warn_of_sync_method(call: ActorCall) -> None:
-    """Warns of a slow holder, unless the user has asked for it to run alone, or it is a loop that lets others run."""
+    """Warns of a slow sync method. The advice would not fit a holder that is no method, a method that has asked to run
+    alone (`kv.exclusive`, `kv.once`), or a `kv.resumable` loop with `kv.atomic` blocks, which lets other calls run."""
     if call.method is None or call.method.is_all_or_nothing or call.commits_in_steps:
         return
     warn_once(

@@ -68,6 +68,7 @@ class Dependencies:
     before_init: Callable[[CallWaiter], Awaitable[None]] | None = None
     """Awaited before each run of `__init__`. An entity waits here for the `__ray_shutdown__` of its last object."""
     before_start_commit: StartHook
+    """Adds the messages of `__init__` to the commit that ends a start (see `StartHook`)."""
     on_built: Callable[[LiveObject], None] = lambda _: None
     """Called with each new object, once it has its state."""
     on_build_failed: Callable[[Exception], None] = lambda _: None

@@ -83,7 +83,7 @@ class committed:
     def __enter__(self) -> None:
         if would_stall_loop():
             raise UseAio("`with kv.committed(...)` would block the event loop, so nothing was done: write `async with`")
-        self._open(self._ask(None))
+        self._open(self._ask(object_id=None))
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         object_id, self._object_id = self._object_id, None
@@ -91,7 +91,7 @@ class committed:
             self._ask(object_id)
 
     async def __aenter__(self) -> None:
-        self._open(await self._ask_async(None))
+        self._open(await self._ask_async(object_id=None))
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         object_id, self._object_id = self._object_id, None
@@ -104,7 +104,8 @@ class committed:
         self._object_id = object_id
 
     def _ask(self, object_id: str | None) -> Any:
-        """Calls `confirm` in the actor, and returns its result. `object_id` is None for the block's entry."""
+        """Calls `confirm` in the actor, and returns its result. `object_id` is None for the block's entry. `CONFIRM` is
+        the name under which a durable class offers `confirm` as a Ray method."""
         with self._explaining_errors(is_exit=object_id is not None):
             local = self._local
             if local is not None:

@@ -5,6 +5,9 @@ key in the store that says how many hosts there are, and has the random `generat
 
 For example, `sessions["ann"].say.remote()` hashes "ann" to the index of a host, looks the host up by its name, and
 calls it. entities/routes.py has the base class, which does all that does not depend on Ray.
+
+Most of this file serves a deployment. The base class calls `_create_hosts`, which creates the actors (`_submit_hosts`),
+and waits until each has imported the right class. Only then does the base class write the plan that names them.
 """
 
 from __future__ import annotations
@@ -72,15 +75,17 @@ class RayRoute(CollectionRoute):
         super().__init__(store_name, name)
         self._connection = connection()
         self._plans_of_test: list[CollectionPlan] = []
-        """The plans whose hosts this route has started on a test's store."""
+        """The plans whose hosts this route has started on a test's store, for `_end_with_test`."""
 
     def find(self, host: HostId) -> HostHandle | None:
+        """Returns the host's handle, or None if Ray has no actor of that name. Raises `HeadUnreachable`."""
         with contextlib.suppress(ValueError):
             return find_actor(host_name(self.store_name, self.name, host), NAMESPACE)
         return None
 
     @head_timeout()
     def _all_hosts(self) -> list[HostId]:
+        """Returns the collection's hosts that run or wait for a node, whether or not a plan names them."""
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
         hosts = []
         for row in rows:
@@ -93,6 +98,9 @@ class RayRoute(CollectionRoute):
         return hosts
 
     def _sending_heartbeats(self, hosts: list[HostId]) -> contextlib.AbstractContextManager[None]:
+        """During the block, a thread keeps telling these hosts that a deployment is under way. If this process is
+        killed, the heartbeats stop, and the new hosts, which no plan names yet, end by themselves."""
+
         def send() -> None:
             with contextlib.suppress(RaftActorsError, RayError), head_timeout():
                 for handle in self._running(hosts):
@@ -105,7 +113,12 @@ class RayRoute(CollectionRoute):
     def _create_hosts(
         self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], until_s: float, is_wanted: Callable[[], bool]
     ) -> bool:
-        scarce = missing_resources(spec.actor_options, len(missing))  # before the new hosts take their share
+        """Creates the `missing` hosts from `spec`, the user's class and options. Returns True once all have started.
+
+        Returns False once `is_wanted` does, as when another process has written a new plan meanwhile. Raises
+        `DurableActorError` if a host lacks the right class, or at the deadline `until_s`."""
+        # Find the resources of which the cluster has too little, before the new hosts take their share.
+        scarce = missing_resources(spec.actor_options, len(missing))
         hosts = self._submit_hosts(plan, spec, missing)
         needs = needs_in_words(spec.actor_options, scarce)
         warn_at_s = time.monotonic() + QUIET_S if scarce else math.inf
@@ -136,8 +149,10 @@ class RayRoute(CollectionRoute):
                 raise self._not_started(f"a new host {mismatch}")
 
     def _submit_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId]) -> list[HostHandle]:
-        # A host that relocates its collection (entities/host/relocator.py) passes on the pickle from which it was
-        # started. A new pickle of a script's class would include its global variables, as that host has changed them.
+        """Asks Ray to create the hosts, and returns their handles without waiting for their start."""
+        # `spec.cls` is a pickle already if a host deploys its own successors, as when a node drains
+        # (entities/host/relocator.py). That host passes on the pickle from which it was started, because a new pickle
+        # of a script's class would include the script's global variables, as that host has changed them.
         if not isinstance(spec.cls, bytes):
             spec = spec._replace(cls=pickled_class(spec.cls))
         # The setup is an attribute of the host's class, and no argument of its constructor. Ray keeps a large argument
@@ -146,10 +161,11 @@ class RayRoute(CollectionRoute):
         factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
         ray_internals.export_class(factory, package_files.with_installer)
-        scope = scope_of(self.store)
+        scope = scope_of(self.store)  # None unless the store belongs to a test
         if scope is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)
             scope.at_end(self, RayRoute._end_with_test)
+        # Add the process's niceness, and each host's preferred node, to the user's options.
         options = placed_options(self.store_name, self.name, with_priority(spec.actor_options), plan.hosts)
         return [
             _create(factory, host_name(self.store_name, self.name, host), host.index, options[host.index])
@@ -181,17 +197,21 @@ class RayRoute(CollectionRoute):
         )
 
     def _unfinished(self, references: Collection[CallReference], timeout_s: float = 0) -> set[CallReference]:
+        """Returns the calls that have not ended within `timeout_s`."""
         if not references:
             return set()
+        # Ray warns only once of a blocking wait in an async actor. Leave that warning for the user's own code.
         no_warning = ray_internals.no_blocking_get_warning() if timeout_s else contextlib.nullcontext()
         with no_warning:
             _, waiting = ray.wait(list(references), num_returns=len(references), timeout=timeout_s, fetch_local=False)
         return set(waiting)
 
     def _kill(self, handle: HostHandle) -> None:
+        """Ends a host permanently."""
         ray.kill(handle)
 
     def _end_with_test(self) -> None:
+        """Ends the hosts that a test has started, unless the test has closed this route's connection to Ray."""
         if connection() != self._connection:
             return
         for plan in self._plans_of_test:

@@ -2,6 +2,12 @@
 
 `Activations.stream` chooses between the two functions. The generator of a sync class may block, so each `next` runs in
 a pool thread. The generator of an async class runs on the event loop itself.
+
+`activation.stream` is one coroutine for the whole call, which suspends at each item of the user's generator.
+`SyncItems` and `AsyncItems` (calls/generators.py) drive that coroutine from one item to the next.
+
+If the consumer leaves early, both functions close the stream, so that the call ends. Closing may raise `Deactivated`,
+which says that the entity has left this host's memory under the call. No consumer is left to get that error.
 """
 
 from __future__ import annotations
@@ -38,7 +44,10 @@ async def items_from_threads(
     lock = threading.Lock()
 
     async def under_lock(step: Callable[[], object]) -> object:
-        with lock:  # an abandoned step may still be running
+        """Runs one `next` or `close`. Never suspends: it is `async` only because `run_in_thread` takes a coroutine."""
+        # The activation may have stopped waiting for a `next` that still runs in its thread. `close` then has to wait,
+        # because Python cannot close a running generator.
+        with lock:
             return step()
 
     try:
@@ -59,7 +68,7 @@ async def items_on_the_loop(
     items = AsyncItems(activation.stream(Suspending(), call, method, arguments))
     with contextlib.suppress(StopAsyncIteration):
         while True:
-            item = await items.asend(None)
+            item = await items.asend(None)  # the next item
             try:
                 yield item
             except BaseException:  # the consumer has left

@@ -26,12 +26,15 @@ def attribute_error(
     is_from_init: bool,
 ) -> Exception:
     """Returns one error that names the attribute `failed`, and every other attribute that cannot be saved.
-    `is_from_init`: whether this is the first dirty check of a new state."""
+    `is_from_init`: whether this is the first dirty check of a new state.
+
+    The error advises `transient=` only where that loses no data of a call: for a value that `__init__` has just made,
+    for a file, socket or subprocess (`OS_OBJECT`), and for resources such as executors."""
     if failed == WHOLE:  # `__getstate__` has returned no dict of attributes, so `transient=` cannot help
         failure.advice = failure.advice or "leave that object out in __getstate__"
         return cannot_be_saved({f"the state of {class_name}": failure})
     failures = {}
-    dispensable = {}  # the failed attributes that hold no data of a call, for which the error advises `transient=`
+    dispensable = {}  # the names for `transient=`, by description
     for name, value in attributes.items():
         found = failure if name == failed else _failure_of(value, codec)
         if found is None:
@@ -44,6 +47,8 @@ def attribute_error(
 
 
 def _failure_of(value: Any, codec: StateCodec) -> Unsaveable | None:
+    """Pickles the value alone, and checks that the pickle can be loaded. Returns the error, or None. `any_table_number`
+    leaves out the entries of each `kv.Table`, which are no part of an attribute's pickle."""
     try:
         codec.require_loadable(codec.dump([value], any_table_number), [value], has_table_entries=False)
     except Unsaveable as failure:

@@ -123,7 +123,7 @@ def _divide(piece: bytes) -> _DividedPiece:
     while skipped := _OTHER_OPCODES.match(piece, scan_at):
         opcode_at = skipped.end()
         width = _LENGTH_WIDTHS.get(piece[opcode_at : opcode_at + 1])
-        if width is None:
+        if width is None:  # the end of the piece, or an opcode that this file does not know
             break
         start = opcode_at + 1 + width
         end = start + int.from_bytes(piece[opcode_at + 1 : start], "little")
@@ -195,6 +195,7 @@ class DividedPickle:
                 yield from ((divided.piece, False) for divided in run)
 
     def lengths(self) -> bytes:
+        """Returns the third section, with 8 bytes for each length."""
         return b"".join(struct.pack(f"<{len(divided.lengths)}Q", *divided.lengths) for divided in self._divided_pieces)
 
     def pack_starts(self, stored: Collection[memoryview]) -> list[int]:

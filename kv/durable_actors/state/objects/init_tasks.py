@@ -97,6 +97,7 @@ class _WatchedTask:
         on to `self.task`, although the actor does not want that task stopped."""
         has_new_request = False
         for waiter in cpython.cancelled_waiters(self._task):
+            # If the waiter is a task of `__init__` too, its `cancel` is a bound method of its `_WatchedTask`.
             watcher = getattr(waiter.cancel, "__self__", None)
             if isinstance(watcher, _WatchedTask) and watcher._has_user_request:
                 continue  # the user has cancelled another task of `__init__`, and so also what that task awaits
@@ -134,7 +135,7 @@ class InitTasks:
         calls this (commit/live.py)."""
         cancelled = []
         for name, places in self._places.items():
-            if name not in saved:
+            if name not in saved:  # the attribute is rebuilt by `__init__`, so its tasks run again at each start
                 continue
             for place, tasks in places.items():
                 if all(task.is_cancelled for task in tasks):

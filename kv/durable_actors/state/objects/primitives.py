@@ -151,6 +151,8 @@ class PrimitiveReducer:
             # If more permits are saved than are available now, an open call or task holds the difference.
             if saved > vars(primitive)[cpython.PERMITS_ATTRIBUTE]:
                 self.has_met_held_lock = True
+        # At a load, `new_primitive` runs only `base.__init__`, which creates the empty lists of waiters, and takes a
+        # condition's lock. `state` then replaces the other attributes.
         arguments = (cls, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (cls, base)
         return new_primitive, arguments, state
 

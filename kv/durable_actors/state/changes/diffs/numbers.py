@@ -13,12 +13,15 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
 
 NUMBERS: Final = frozenset({type(None), bool, int, float})
-"""The scalars that a pickler does not put into its memo. They are quick to pickle, and replacing one shifts no memo
-position to which another attribute's pickle refers."""
+"""The scalars that a pickler does not put into its memo. container.py uses the fast check only for these.
+
+tracker.py uses this set too. An attribute's pickle refers to an object of an earlier attribute by its position in the
+memo, and replacing one number by another shifts no such position."""
 
 
 class _BuiltInPickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
+        """Rejects the object. Python calls this hook for everything but its built-in scalars and containers."""
         raise pickle.PicklingError(type(obj))
 
 
