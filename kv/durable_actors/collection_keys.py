@@ -8,9 +8,9 @@ are called hosts. With two hosts, "chat" has these keys, beside the ordinary sta
       hosts/chat/0              what each host reports about itself, for listings (`HostStatus`)
       hosts/chat/1
 
-A *generation* is one set of hosts. A *deployment* by
-`kv.entities` starts a new generation. So does a *relocation*, in which the hosts replace themselves, as when their node
-is draining (entities/host/relocator.py). Earlier generations may still run while their entities pass to the new hosts:
+A *generation* is one set of hosts. A *deployment* by `kv.entities` starts a new generation. So does a *relocation*, in
+which the hosts replace themselves, as when their node is draining (entities/host/relocator.py). Earlier generations
+may still run while their entities pass to the new hosts:
 
     event                                       generation   deployment   hosts   earlier
     kv.entities(..., hosts=2)                   "a"          "x"          2

@@ -399,7 +399,7 @@ def cancel_timer(name: str) -> None:
 def _sender(function: str, owner: object = None) -> LiveObject:
     """Returns the durable object whose code is running. A user's thread has no running object. But if the thread calls
     `kv.send(self.remind)`, the method's `owner` is the sender. `function`: the public function, for the error."""
-    require_no_trial()
+    require_no_trial()  # a `__setstate__` must not send while it runs only to test a pickle
     live = live_object_of(running_object()) or live_object_of(owner)
     if live is None:
         raise _missing_object_error(
@@ -418,7 +418,10 @@ def _missing_object_error(message: str) -> DurableActorError:
 
 
 async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
-    """Returns the `LiveObject` behind a user's object, and waits for its load if necessary."""
+    """Returns the `LiveObject` behind a user's object, and waits for its load if necessary.
+
+    Inside a method, `actor` is `self`, whose target is the `LiveObject` itself. Code outside the object's calls may
+    pass the facade instead. The target is then the `DurableInstance`, which may have to build an object first."""
     target = target_of(actor)
     if isinstance(target, DurableInstance):
         return await target.ready(waiter, ActorCall("kv.atomic"))
@@ -470,7 +473,7 @@ class atomic:
             return
         if live.is_async and is_on_event_loop():
             raise UseAio("`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`")
-        if self._actor is live.actor:
+        if self._actor is live.actor:  # the actor's own thread, and not outside code with the facade
             live.has_blocks_in_threads = True
         self._block = AtomicBlock(live, Blocking(), self._function)
         run(self._block.begin())
@@ -492,6 +495,7 @@ class atomic:
             if self._block is not None:
                 await self._block.end(failure)
         except Conflict:
+            # The object was discarded. For a block on the facade, the instance can find out why.
             instance = target_of(self._actor)
             if isinstance(instance, DurableInstance):
                 await instance.ready(waiter, ActorCall("kv.atomic"))  # raises `ActorReplaced` if that is the cause

@@ -5,6 +5,9 @@ The read works on the store's keys (layout.py), and needs neither the actor nor 
 A state's attributes are stored under a key prefix, which is called a subtree. The state's manifest names that
 prefix. A read fetches all keys of the prefix as they were at one moment, and starts over if the manifest has changed
 meanwhile.
+
+The stored bytes are then unpickled by the code with which an actor loads its state (`_load`). Other administrative
+calls share these steps, and the two checks of a key at the end of the file.
 """
 
 from __future__ import annotations
@@ -56,12 +59,13 @@ def plain_attributes(
     # An entity may store several values in one compressed key, a *bundle*.
     loaded, tracker = _load(store, manifest, open_bundles(stored), allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
-    # Replace each `Table` and `List` by its plain contents. A `List` keeps its items in an inner table.
+    # Replace each `Table` and `List` by its plain contents. The tracker knows only tables, so `inner_table` returns the
+    # table in which a `List` keeps its items, and any other value as it is.
     wanted_ids = {id(inner_table(value)) for value in attributes.values()}
     contents_by_id = {}
     for entries in tracker.tables():
         if id(entries.table) in wanted_ids:
-            contents_by_id[id(entries.table)] = entries.readable()
+            contents_by_id[id(entries.table)] = entries.readable()  # unpickles all entries, into a dict or list
     return {name: contents_by_id.get(id(inner_table(value)), value) for name, value in attributes.items()}
 
 
@@ -77,8 +81,13 @@ def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, 
 def _load(
     store: Client, manifest: ActorManifest, stored: dict[str, Any], allow_pickle: bool
 ) -> tuple[dict[str, Any], ChangeTracker]:
-    """Returns the attributes, and the `ChangeTracker` that has loaded them."""
-    codec = StateCodec(None, allow_pickle=allow_pickle, timeout_s=0, own_store=OwnStore(store, manifest.class_name))
+    """Returns the attributes, with an `Encoded` for each that cannot be unpickled here. Also returns the
+    `ChangeTracker` that has loaded them, which holds the tables' entries, still pickled."""
+    # There is no user's object here. The timeout limits only the saving of an `ObjectRef`, and nothing is saved.
+    # `own_store`: a saved handle, such as a queue's, is loaded as a handle in `store`.
+    codec = StateCodec(
+        actor=None, allow_pickle=allow_pickle, timeout_s=0, own_store=OwnStore(store, manifest.class_name)
+    )
     tracker = ChangeTracker(manifest.class_name, codec, stored)
     return readable_attributes(tracker, allow_pickle=allow_pickle), tracker
 
@@ -90,7 +99,7 @@ def read_state(store: Client, key: str, *, with_records: bool = False) -> StateA
     keys = ActorKeys(checked_key(key))
     while (manifest := read_manifest(store, keys)) is not None:
         state = read_subtree(store, keys, manifest, with_records=with_records)
-        if state is not None:
+        if state is not None:  # None: the manifest has changed
             return state
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 

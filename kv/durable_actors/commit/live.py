@@ -20,7 +20,8 @@ kinds of code need more than the rule above:
   all such work, and a timer commits its changes (`_autosave`).
 
 If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store. A
-discarded object queues no further checkpoint.
+discarded object queues no further checkpoint. This file discards an object in two steps: `StateCheckpoint.blame` gives
+the error to the calls at fault, and `committer.close` then has `discard` called.
 
 `_autosave` also saves the value of an `ObjectRef` in the state once its task has ended (`_save_ready_references`).
 `LiveObject` tells other modules which tasks and threads still use the object (`is_idle`, `has_resources`,
@@ -92,19 +93,24 @@ class LiveObject:
     committer: Committer
     _tracker: ChangeTracker
     _class_containers: ClassContainers
+    """Warns if a method changes a container of the class, such as `items = []`, which is not saved."""
 
     def __init__(
         self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
     ) -> None:
         self.current: Final = current
+        """This instance's access to the state: the store, the state's key, the head key, and measurements (`meter`)."""
         self.timers: Final = timers
         self.actor: Final[Any] = object.__new__(cls)
         """The object of the user's class. start/starting.py runs its `__init__`."""
         self.is_async: Final = is_async
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
+        """Runs the steps under the mutex. `scheduler.call` is the call of the running code, and `scheduler.background`
+        is the `ActorCall` of all background work."""
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
         """A pseudo-call that stands for `__init__` and the load. It is open until the object has its state."""
         self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self.has_threads)
+        """Pickles locks and semaphores. A lock that a running call holds is saved as free."""
         self.codec: Final = StateCodec(
             self.actor,
             allow_pickle=settings.allow_pickle,
@@ -197,6 +203,7 @@ class LiveObject:
         self.constructor.close()
         self._unscheduled = set()
         self._end_check_of_references()
+        # Threads and tasks that the start has left running may change the state before any call arrives.
         if self._threads.poll() or self._calls_in_threads or self.scheduler.has_tasks:
             self.note_unscheduled()
 
@@ -274,7 +281,8 @@ class LiveObject:
     # -- who has changed what -----------------------------------------------------------------------------------------
 
     def before_step(self, call: ActorCall) -> None:
-        """Runs a dirty check if other code has run since the last one, so that each change has its author."""
+        """The scheduler calls this before each step. Runs a dirty check if other code has run since the last one, so
+        that each change has its author."""
         if call is not self._author:
             if self._author is not None or self._unscheduled:
                 self.find_changes(call)
@@ -283,8 +291,8 @@ class LiveObject:
             self._schedule_autosave()
 
     def note_unscheduled(self) -> None:
-        """Notes that the running code may change the state without the mutex, and has the timer look for such
-        changes."""
+        """Notes that the running code may change the state without the mutex, and has the timer look for such changes.
+        The scheduler calls this for a background task that it lets run without the mutex."""
         self._unscheduled.add(self.scheduler.call)
         self._schedule_autosave()
 
@@ -298,7 +306,8 @@ class LiveObject:
         calls = [self.scheduler.call]
         is_thread = not is_on_event_loop()
         thread_id = threading.get_ident()
-        # Only the outermost method of a thread guesses. The methods that it invokes are covered by that guess.
+        # With `has_scope`, the thread has its call's context variables, and need not guess. And only the outermost
+        # method of a thread guesses: the methods that it invokes are covered by that guess.
         guesses_callers = is_thread and not self.scheduler.has_scope and thread_id not in self._possible_callers
         if guesses_callers:
             self._possible_callers[thread_id] = self.scheduler.open_calls()
@@ -311,7 +320,7 @@ class LiveObject:
         try:
             yield
         finally:
-            self._unscheduled.update(calls)
+            self._unscheduled.update(calls)  # again, because a dirty check may have emptied the set meanwhile
             if is_thread:
                 for call in calls:
                     self._calls_in_threads.remove(call)
@@ -341,6 +350,8 @@ class LiveObject:
         self._unscheduled.update(self._calls_in_threads)
         authors = self._authors(unscheduled_so_far)
         had_threads = bool(self._calls_in_threads)
+        # A thread may also change attributes directly, outside any method. `poll` says whether a thread that refers to
+        # the object is running, or was at the last poll. While one runs, the timer keeps looking for its changes.
         if self._threads.poll(self._author):
             had_threads = True
             if self._threads.running:
@@ -349,7 +360,7 @@ class LiveObject:
         try:
             changes = self.run_dirty_check(self._tracker, authors)
         except BaseException:
-            self._unscheduled |= unscheduled_so_far
+            self._unscheduled |= unscheduled_so_far  # their changes are still to be found
             raise
         self._class_containers.warn_of_changes()
         if changes:
@@ -361,6 +372,7 @@ class LiveObject:
             # If no call has run, the change must be a thread's, made outside `kv.atomic`.
             if had_threads and not self._has_call_run() and not self._changes_only_signals(changes):
                 self._warn_of_threads()
+        # `met`: the `ObjectRef`s that this dirty check has pickled.
         if self.codec.references.met or self._must_poll_all_references:
             self._save_ready_references()
         return bool(changes)
@@ -371,6 +383,7 @@ class LiveObject:
         authors."""
         began_s = time.perf_counter()
         attributes = self.attributes()
+        # The tasks of `__init__` are not saved, but a pseudo-attribute lists those that have been cancelled.
         changes = tracker.dirty_check(self.resource_attributes.tasks.with_cancellations(attributes), authors)
         if changes:
             self._id_keys.note_change(self.actor, attributes)
@@ -398,7 +411,7 @@ class LiveObject:
         dirty check attributes the value to background work instead."""
         everywhere = self._must_poll_all_references
         self._must_poll_all_references = False
-        if self.codec.references.poll(everywhere=everywhere):
+        if self.codec.references.poll(everywhere=everywhere):  # true if it has fetched a value or an error
             for entries in self._tracker.tables():
                 entries.note_ready_references()
             changes = self.run_dirty_check(self._tracker, self._unscheduled.copy())
@@ -455,7 +468,8 @@ class LiveObject:
         author.has_changed = True
 
     def add_partial_record(self, call: ActorCall) -> None:
-        """Adds the partial record of an open call to the next checkpoint."""
+        """Adds the partial record of an open call to the next checkpoint. A call without an id, such as background
+        work, is never retried, and needs no record."""
         if call.id is not None:
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.partial_record()
@@ -557,7 +571,7 @@ class LiveObject:
         return False
 
     def close_call(self, call: ActorCall) -> None:
-        """From now on the call's tasks are background work."""
+        """calls/instance.py calls this at the end of a run. From now on the call's tasks are background work."""
         call.close()
         self.running.discard(call)
         if self._author is call:
@@ -572,7 +586,7 @@ class LiveObject:
         self.current.meter.next_checkpoint += 1
         for author in checkpoint.authors:
             if author.is_open and not self.is_discarded:
-                author.note_partial_checkpoint()
+                author.note_partial_checkpoint()  # warns if a crash would now interrupt that call
         self.committer.add(checkpoint, skips_owner_check=skips_owner_check)
         return checkpoint
 
@@ -593,7 +607,7 @@ class LiveObject:
         timer = ActorCall("the timer that saves background work")
         await self.scheduler.mutex.acquire(waiter, timer.name)
         try:
-            with self.scheduler.as_holder():
+            with self.scheduler.as_holder():  # lets a `__getstate__` invoke the actor's methods
                 self.queue_deferred()
                 self._must_poll_all_references = True
                 self.find_changes(timer)
@@ -611,7 +625,7 @@ class LiveObject:
             for reference in fetched:
                 reference.is_unsaved = False
         self._is_autosave_scheduled = False
-        timer.failure = None
+        timer.failure = None  # an error from `blame` would keep the discarded object alive
         may_change_again = self._unscheduled or self.codec.references.unsaved()
         recent_authors = (self._author, *self.unsent.authors.copy())  # other code may have run during the waits
         if may_change_again or self.scheduler.background in recent_authors:

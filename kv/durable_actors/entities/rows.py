@@ -115,6 +115,8 @@ class _RowPickler(cloudpickle.CloudPickler):  # type: ignore[misc]  # our own ch
         self.left_to_ray: Final[list[object]] = []
 
     def reducer_override(self, obj: Any) -> Any:
+        """Pickle calls this for each object. An exception without pickling rules of its own gets `_new_exception`.
+        References, actor handles, and classes or functions that cannot be imported go into `left_to_ray`."""
         cls: type[object] = type(obj)
         is_plain_exception = cls.__reduce__ is BaseException.__reduce__ and cls.__reduce_ex__ is object.__reduce_ex__
         if is_plain_exception and cls not in self.dispatch_table:

@@ -18,6 +18,8 @@ class BlockedCalls:
     thread (calls/watchdog.py) calls `check` periodically."""
 
     def __init__(self, live: LiveObject, has_queue: Callable[[], bool]) -> None:
+        """A delivery creates this just before the message's method. `has_queue`: returns whether calls wait for the
+        object elsewhere than at its mutex, as in an entity's host."""
         self._mutex = live.scheduler.mutex
         self._has_queue = has_queue
         self._call_name = live.scheduler.call.name

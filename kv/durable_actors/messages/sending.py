@@ -37,7 +37,7 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
     sender or of an entity. Raises `InvalidArgument`, `TypeMismatch` and `SizeLimitExceeded`."""
     current = live.current  # `current.key` is the key of the sender's state
     store = live.current.store
-    if isinstance(method, Addressed):
+    if isinstance(method, Addressed):  # a method of an entity's handle, such as `accounts["bob"].credit`
         target, name = _entity_method(live, method)
     else:
         target, name = _own_method(live, method, arguments)
@@ -73,11 +73,11 @@ def new_message(live: LiveObject, method: object, arguments: Arguments, delay_s:
 
 def cancellation(live: LiveObject, timer: str) -> KeyChange:
     """Returns the removal of the timer's key, for `kv.cancel_timer`. Raises `InvalidArgument`."""
-    return KeyChange(_timer_key(live, timer), MISSING, 0, may_replace=True)
+    return KeyChange(_timer_key(live, timer), MISSING, size_bytes=0, may_replace=True)
 
 
 def _checked_delay_s(delay_s: float) -> float:
-    delay_s = plain(delay_s)
+    delay_s = plain(delay_s)  # for example, a NumPy number becomes Python's
     is_valid = type(delay_s) in (int, float) and delay_s <= DELAY_S_MAX  # false for NaN too
     if not is_valid:
         raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, at most a hundred years")

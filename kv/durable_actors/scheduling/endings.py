@@ -89,7 +89,8 @@ class BodyEnding:
         return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
 
     def record(self, codec: StateCodec, once_fingerprint: str | None, task_id: str | None = None) -> RecordedEnding:
-        """Returns the ending in its stored form. `once_fingerprint` and `task_id`: as in `ActorCall`."""
+        """Returns the ending in its stored form. Only a `kv.once` call has the other two arguments: `once_fingerprint`
+        is a hash of the call's arguments, and `task_id` is Ray's id of an entity's call."""
         recorded = RecordedEnding("returned" if self.failure is None else "raised")
         recorded.once_fingerprint = once_fingerprint
         recorded.task_id = task_id

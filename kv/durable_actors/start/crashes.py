@@ -150,6 +150,8 @@ class CrashHistory:
             self._save()
 
     def _note_stable(self) -> None:
+        """Ends the series of restarts. Ray's retries have arrived by now, so no death is assumed for later calls, and
+        an async actor notes no further suspects."""
         with self._lock:
             self._consecutive_restarts = 0
             self._assumed_deaths = 0
@@ -163,7 +165,8 @@ class CrashHistory:
             self._save()
 
     def exit_as_planned(self) -> None:
-        """Restarts the process, without counting a death against any call."""
+        """Restarts the process, without counting a death against any call. calls/lifecycle.py calls this when the next
+        object needs a new process, as when a discarded object has left threads."""
         with self._lock:
             self._is_exiting_on_purpose = True
             self._save()

@@ -55,11 +55,12 @@ class WriteBehindInstance(DurableInstance):
     def _adopt(self, live: LiveObject) -> None:
         """Makes a newly loaded object the instance's present one. `self.live` is still the discarded object, if any."""
         live.committer.on_loss = partial(_note_loss, self._crashes, self._class_name)
-        # The age serves as a truth value: it is 0 if every answered call is committed.
+        # While this function returns a true value, a commit keeps trying through an outage (commit/owner.py). The age
+        # serves as that value: it is 0 if every answered call is committed.
         live.current.has_unsaved_answers = live.committer.unsaved_age_s
         assert isinstance(live, WriteBehindObject)
         if self.live is not None:
-            live.learn_from(self.live)
+            live.learn_from(self.live)  # which methods need their commit, or have large results
         # The new object follows a failed commit: of this process's previous object, or of the previous process.
         if self.live is not None or self._crashes.loss is not None:
             live.calls_wait_until_s = time.monotonic() + CAUTION_S
@@ -68,15 +69,17 @@ class WriteBehindInstance(DurableInstance):
     def _prepare_run(
         self, live: LiveObject, method: Method, call: ActorCall, run_arguments: Arguments | None
     ) -> Arguments | None:
-        """Decides whether the call may share one dirty check with other answered calls (deferring.py). Returns the
-        arguments with which the call can run again if its run is undone; None: no copy is kept.
+        """Called before each run. Decides whether the call may *share* a dirty check: several calls answer, and one
+        later dirty check finds the changes of all (deferring.py). If that check fails, it cannot tell which call is at
+        fault. So a call that already runs again never shares.
 
-        A call that already runs again never shares, so that a dirty check of its own shows whether it is at fault."""
+        Returns spare arguments for another run, because the method may change `run_arguments`. None: no copy is
+        kept."""
         assert isinstance(live, WriteBehindObject)
         if call.earlier_runs.exist or not live.may_share_dirty_check(method):
             return super()._prepare_run(live, method, call, run_arguments)
-        call.sharing = MAY_SHARE
-        if run_arguments is None or are_scalars(run_arguments):
+        call.sharing = MAY_SHARE  # a permission, which deferring.py reads
+        if run_arguments is None or are_scalars(run_arguments):  # nothing that the method could change
             return run_arguments
         # Copying the arguments can cost more than the call. The copy is needed only if the call may have to run again:
         # because an overlapping call's commit is rejected, or because this call compares the head key and finds that
@@ -85,7 +88,7 @@ class WriteBehindInstance(DurableInstance):
         return copy_arguments(run_arguments) if may_run_again else None
 
     def _before_new_call(self, call: ActorCall, method: Method) -> None:
-        """Raises `ChangesLost` if answered calls were lost, and no caller has been told yet.
+        """Called before a call without a record. Raises `ChangesLost` for a loss of which no caller has been told.
 
         The error is raised only once, so a user's call has to get it. It is therefore not raised in the calls that
         raft-actors makes itself, such as a message's delivery, or the commit after `__ray_call__`, whose method has no
@@ -126,13 +129,15 @@ class WriteBehindInstance(DurableInstance):
         return await super().ready(waiter, call, hooks)
 
     async def _wait_for_store(self, waiter: CallWaiter, live: WriteBehindObject, call: ActorCall) -> None:
+        """Waits until the oldest uncommitted answer is at most `age_s_max` old. Raises `Timeout` after `timeout_s`."""
         until_s = time.monotonic() + self._settings.timeout_s
         while live.unsaved_age_s > live.age_s_max:
-            drained = live.committer.drained()
-            if drained is None:
+            drained = live.committer.drained()  # a latch that opens when the present checkpoints have left the queue
+            if drained is None:  # the queue is empty
                 return
             left_s = until_s - time.monotonic()
             if left_s <= 0:
+                # This run has done nothing. But if the call is a retry, an earlier run may have taken effect.
                 has_record = False
                 if call.id is not None:
                     ending, _is_committed = live.find(call.id)
@@ -158,6 +163,7 @@ class WriteBehindInstance(DurableInstance):
         object was replaced, or cannot commit."""
         live = self.live
         if live is not None and live.id == object_id:
+            # `checks_owner`: compare the head key even if all is saved, because a restore may have undone a commit.
             is_committed = await live.commit_answered(waiter, checks_owner=True)
             if is_committed:
                 return
@@ -165,7 +171,8 @@ class WriteBehindInstance(DurableInstance):
         raise block_not_committed(cause)
 
     async def commit_answered(self, waiter: CallWaiter) -> None:
-        """Returns when no answered call awaits its dirty check or its commit."""
+        """Returns when no answered call awaits its dirty check or its commit. wrapping/ray_methods.py calls this before
+        a function of `__ray_call__`, which changes the attributes without the mutex."""
         if self.live is not None:
             await self.live.commit_answered(waiter)
 
@@ -185,7 +192,8 @@ class WriteBehindInstance(DurableInstance):
 
 
 def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception | None) -> None:
-    """Notes why answered calls were not committed, so that the next caller gets `ChangesLost`."""
+    """The committer calls this when it gives up answered calls. Notes why, so that the next caller gets
+    `ChangesLost`."""
     if failure is None:
         # No commit was rejected: the process is being ended, as at a SIGTERM. That counts as an ordinary crash, which
         # the next process does not report. So the cause is kept only in memory, in case this process survives and takes

@@ -1,6 +1,11 @@
 """Runs `Entities.map` for its caller: checks the columns, waits for the rows, and returns or raises.
 
-map_sender.py sends the rows, in another thread.
+For example, `accounts.map("credit", ["ann", "bob"], [5, 7])` has one *column* of arguments, and two *rows*:
+`credit(5)` of Ann, and `credit(7)` of Bob.
+
+A `MapSender` (map_sender.py) sends the rows, in another thread, and fills two lists with an item for each row.
+`results` has the row's result or exception, and `statuses` has "answered", "raised", "not_applied" or "unknown". If
+`MapCall.run` raises, the exception carries both lists, so that the user can tell which rows to repeat.
 """
 
 from __future__ import annotations
@@ -62,6 +67,8 @@ class MapCall:
         *,
         return_exceptions: bool,
     ) -> list[Any]:
+        """Starts the sender's thread, reports progress until that thread ends, and returns the rows' results. `waiter`:
+        blocks for a caller in a thread, and awaits for a coroutine."""
         sender = self._sender
         until_s = waiter.calls.until_s(timeout_s)
         try:
@@ -69,8 +76,8 @@ class MapCall:
                 sending: Future[None] = submit_once(self._check_and_send)
                 await waiter.result(sending, until_s, check=lambda: report(self._progress()))
                 report(self._progress())
-        except Late:
-            sender.stop()
+        except Late:  # `until_s` has passed
+            sender.stop()  # makes `statuses` and `results` final; rows that were sent still run
             raise self._error(Timeout, f"has not ended within {timeout_s:g} s") from None
         except BaseException as interruption:  # such as Ctrl-C, or a cancellation
             sender.stop()
@@ -80,7 +87,7 @@ class MapCall:
             if self._may_have_effect():
                 interruption.add_note(f"{self._name} has stopped. {self._summary()}")
             raise
-        if sender.failure is not None:
+        if sender.failure is not None:  # the sending has stopped early, as when a whole Ray call has failed
             raise self._error(MapFailed, f"has stopped at an error ({sender.failure})") from sender.failure
         if not return_exceptions:
             self._raise_first_error()
@@ -88,6 +95,7 @@ class MapCall:
 
     def _check_and_send(self) -> None:
         """Runs in the sender's thread, because checking a million rows would stall an event loop."""
+        # In place, because the sender has the same list.
         self._ids[:] = [checked_id(entity_id) for entity_id in self._ids]
         if self._blocked_id is not None and self._blocked_id in self._ids:
             raise InvalidArgument(
@@ -136,6 +144,7 @@ def _blocked_id(route: CollectionRoute) -> str | None:
     if caller is None or caller.is_async or not caller.scheduler.holds_mutex():
         return None
     prefix = state_prefix(route.name)
+    # `current.key` is the key of the caller's state. Two different names may mean one store, as in tests.
     if caller.current.key.startswith(prefix) and stand_ins.is_same_store(caller.current.store.group, route.store_name):
         return caller.current.key.removeprefix(prefix)
     return None
@@ -146,7 +155,7 @@ def _as_list(column: Any) -> list[Any]:
     entity's balance, and overflows there."""
     is_sequence = isinstance(column, Sequence) and not isinstance(column, (str, bytes, bytearray))
     is_array = hasattr(column, "__array__") and getattr(column, "ndim", 1) > 0
-    is_table = hasattr(type(column), "columns")
+    is_table = hasattr(type(column), "columns")  # such as a pandas frame
     if is_table or not (is_sequence or is_array):
         raise InvalidArgument(
             f"a {type(column).__name__} is no column of a map, so nothing was done: pass a list, an array or a pandas "
@@ -168,5 +177,6 @@ def _reject_references(column: list[Any]) -> None:
     """`.remote()` gives the method the value of an `ObjectRef`, so a map must not silently pass the reference."""
     one_of_each_type = {type(value): value for value in column}
     for value in one_of_each_type.values():
+        # A `LocalAnswer` takes the place of an `ObjectRef` for entities that run without Ray (in_memory.py).
         if isinstance(value, LocalAnswer) or kind_of(value) is TypeKind.REFERENCE:
             raise InvalidArgument("a column of this map has an ObjectRef, so nothing was done: pass ray.get(column)")

@@ -71,15 +71,15 @@ class EntityCallHooks(CallHooks):
         # Suppose that the event loop deactivates Ann just as a pool thread gets here:
         #
         #     the event loop                         this thread
-        #     1. gives the activation its `Cause`    1. sets `has_begun`
-        #     2. reads `has_begun` (arrival.py)      2. raises if the activation has a `Cause`
+        #     1. marks the activation as ending      1. sets `has_begun`
+        #     2. reads `has_begun` (arrival.py)      2. raises if the activation is ending
         #
         # At least one side sees the other's write. So the method never runs after the host has concluded that the
         # method had not begun.
         self.entity_call.has_begun = True
         self.entity_call.on_active()  # for a message: lets the host activate the entity of another message
         self.raise_if_deactivating()
-        if self.entity_call.message is not None:
+        if self.entity_call.message is not None:  # a message must not run while Ann is deleting herself
             assert isinstance(live, EntityObject)
             live.raise_if_deletion_is_pending()
         # A `kv.once` call is recorded under the user's id. Its record gets Ray's task id too, because a deletion of the

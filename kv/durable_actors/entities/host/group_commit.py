@@ -18,7 +18,8 @@ each entity learns what it would have learned alone:
 A *barrier write* rewrites the entity's head key, so that a delayed commit can no longer apply.
 
 The shared thread handles only the first case, and only small commits. All else goes to the entity's own thread,
-because it may take long, or discard the object.
+because it may take long, or discard the object. `Committer.commit_alone` passes a commit to that thread, and returns at
+once.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ GATHERED_MAX: Final = 64
 """A group commit waits for at most this many calls, though it takes all that are there. If it waited for all the rows
 that a map has in flight, the host would have nothing to run during the commit."""
 GAP_S_MAX: Final = 0.03
-"""A host shares its callers with other hosts, so its calls arrive less evenly than those of one actor."""
+"""The most seconds for which a group commit waits for one further call. This is generous: a host shares its callers
+with other hosts, so its calls arrive less evenly than those of one actor."""
 
 
 class GroupCommitter:
@@ -76,12 +78,13 @@ class GroupCommitter:
             self._gathering.note_arrival()
 
     def _send_all(self) -> None:
+        """The shared thread's job: sends group commits until no commit waits. `submit` then starts the job again."""
         while True:
             with self._lock:
                 if not self._waiting:
                     self._is_sending = False
                     return
-                self._gathering.wait()
+                self._gathering.wait()  # releases the lock while it waits for the expected calls
                 call_count = len(self._calls)
                 self._calls.clear()
             self._send_group(call_count)
@@ -90,10 +93,11 @@ class GroupCommitter:
         """Joins as many waiting commits as fit. Returns the group commit, and each entity's part of it."""
         joined = EncodedCommit()
         members: dict[Committer, SmallCommit] = {}
+        # `versions` are the conditions: the version that each compared key must have.
         while self._waiting and len(joined.versions) + len(joined.changes) < KEYS_AT_ONCE:
             committer = self._waiting.popleft()
             small = committer.prepare_small()
-            if small is None:
+            if small is None:  # the commit is too large, or preparing it has failed
                 committer.commit_alone()
                 continue
             joined.add(small.encoded)
@@ -103,6 +107,8 @@ class GroupCommitter:
         return joined, members
 
     def _send_group(self, call_count: int) -> None:
+        """Sends one group commit, and gives each entity the outcome. `call_count`: the calls that have gathered for
+        this group commit, from which the next one learns how many to expect."""
         joined, members = self._take_group()
         if not members:
             return
@@ -135,6 +141,7 @@ class GroupCommitter:
         for committer, small in members.items():  # an error is copied, because its entity may change the `outcome`
             small.failure = copy.copy(failure) if isinstance(failure, RaftActorsError) else failure
             committer.commit_alone(small)
+        # The commits that still wait are sent alone too, in parallel.
         # In an outage each group commit takes a whole timeout, and many of them could be ahead of a waiting commit.
         for _ in range(len(self._waiting)):
             self._waiting.popleft().commit_alone()

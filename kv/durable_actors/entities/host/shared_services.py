@@ -16,6 +16,8 @@ An entity runs the same code as an ordinary durable actor, with these difference
 - An entity's state belongs to no particular Ray actor. Any host may take the state over, and the previous host is not
   barred from loading it again (entity_succession.py).
 - In a recorded run, loading an entity counts as a call, and not as an actor's start (entity_recording.py).
+
+`SharedServices` also warns of an entity that cannot load (`_note_failed_load`).
 """
 
 from __future__ import annotations
@@ -58,9 +60,12 @@ class SharedConnection(StoreConnection):
         self._results = results
 
     def read_at_once(self, keys: ActorKeys) -> dict[str, Versioned[Encoded]] | None:
+        """For a load: returns the entity's keys from one query, which other loads share. None: the state is too large
+        for one query."""
         return self._reader.read(keys)
 
     def making_space(self, commit: Callable[[], T]) -> T:
+        """Calls `commit`. If the store is full, deletes the oldest results of answered calls, and tries again."""
         return self._results.making_space(commit)
 
 
@@ -74,6 +79,7 @@ class SharedServices:
         self.method_pool: Final = WorkerPool()
         """The threads for the methods of a sync class, and for a sync `__ray_shutdown__`."""
         self.results: Final = AnsweredResults(lambda: self.connection().store, self.pool, clock)
+        """Deletes the stored results of calls that have been answered."""
         self.observers: Final[list[ActorObserver]] = []
         self.settings: Final = settings
         self.deployment: Final = deployment
@@ -81,6 +87,7 @@ class SharedServices:
         """The attributes that `EntitySuccession.note_ignored` has logged in this host. Only the keys matter."""
         self._connections: list[SharedConnection] = []
         self._warn_of_load = warn_of_event
+        """Logs the first failed load. After that, `renew_event` only updates the warning's time and text."""
 
     def connection(self) -> SharedConnection:
         """Connects at the first use, because a host may start while its store is down. Raises like `kv.connect`."""
@@ -91,6 +98,7 @@ class SharedServices:
         return self._connections[0]
 
     def time_of_day_s(self) -> float:
+        """The clock by which the records of calls expire."""
         return time_of_day_ms(self.connection().store) / 1000
 
     def dependencies(
@@ -101,7 +109,12 @@ class SharedServices:
         construction: Construction,
         entity_id: str,
     ) -> Dependencies:
-        """Returns the components with which the code of a durable actor runs one entity."""
+        """Returns the components with which the code of a durable actor runs one entity.
+
+        `context`: what the entity knows of its process.
+        `succession`: decides whether this activation may take or create the state.
+        `start_hook`: runs before the commit that ends a load, for the messages that `__init__` has sent.
+        `construction`: describes the class whose object is built."""
         return Dependencies(
             process=context,
             history=CrashHistory(context, construction.cls.__name__, is_async=construction.is_async),
@@ -119,6 +132,8 @@ class SharedServices:
     def _note_failed_load(self, context: EntityContext, entity_id: str, failure: Exception) -> None:
         """Reports that an entity cannot load. The host's status carries the latest such event to `raft-kv doctor`
         (reporting.py)."""
+        # A load also fails if the activation has to end (`context.cause`), or if the message that it serves was removed
+        # (`KeyChanged`). But a `StateRejected`, as for a state that is newer than the class, is always reported.
         was_interrupted = context.cause is not None or isinstance(failure, Interrupted | KeyChanged)
         if was_interrupted and not isinstance(failure, StateRejected):
             return  # the class is not at fault

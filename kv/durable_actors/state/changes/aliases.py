@@ -20,15 +20,15 @@ aliases, although no attribute holds the whole entry. That is correct, but costs
 - An entry holds another entry that is not evidently mutable, such as a `functools.partial`. The object may well be
   immutable, and no list of immutable classes would be complete.
 
-A list does not excuse the third case, though. Suppose that `self.waiting` holds the job "a", and a call then stores
-that job in the job "b". If that were accepted because of the list, the error would come later, in the innocent call
-that pops the item from the list.
+A list does not excuse one table entry in another, though. Suppose that `self.waiting` holds the job "a", and a call
+then stores that job in the job "b". If that were accepted because of the list, the error would come later, in the
+innocent call that pops the item from the list.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the dirty check compares
 anyway are examined, the *used* entries, and no table is scanned.
 
-`find_aliases` is the way in. `_AliasSearch.check_attributes` handles the first two cases, and `_SharingAmongEntries`
-the last two.
+The dirty check first calls `repeated_parts`, a quick test of whether entries share anything with each other, and then
+`find_aliases`. There `_AliasSearch` handles the first two of the four cases, and `_SharingAmongEntries` the last two.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ class UsedEntry:
     @property
     def may_share(self) -> bool:
         """Whether sharing an object is no error: for a list's item, or if the last dirty check has tolerated it."""
+        # `table.aliases` has the `is_tolerated` of each alias of the last dirty check, by key.
         return self.table.is_list or self.table.aliases.get(self.key, False)
 
     def __str__(self) -> str:
@@ -103,7 +104,7 @@ def repeated_parts(compared: Iterable[tuple[TrackedTable, Comparison]]) -> set[i
     # The buffers of a group, such as array views, overlap.
     groups = changing_together(list(filter(may_borrow_memory, buffers_among(parts))), parts)
     owners = {id(owner_of(buffer)) for group in groups for buffer in group}
-    if len(set(map(id, parts))) == len(parts):
+    if len(set(map(id, parts))) == len(parts):  # a shortcut: no object occurs twice
         return owners
     counts = Counter(map(id, parts))
     return owners | {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
@@ -159,6 +160,8 @@ class _AliasSearch:
         """The whole entries that the attributes hold, by id. `check_attributes` finds them."""
 
     def parts_of(self, values: list[object]) -> dict[int, object]:
+        """Returns the objects that a pickle of the values would hold, by id, the values themselves included. The search
+        enters neither the durable object nor the attributes' tables."""
         return saved_parts(values, skipped=[self.codec.actor], separate_tables=self._tables)
 
     def is_in_attributes(self, entry: UsedEntry) -> bool:
@@ -257,16 +260,20 @@ class _SharingAmongEntries:
 
     def check_whole_entries(self) -> None:
         """Makes forced aliases of the entries that share a whole entry. Raises `TypeMismatch` if entries of tables have
-        begun to share a whole entry that is evidently mutable."""
+        begun to share a whole entry that is evidently mutable.
+
+        For example, after `self.jobs["b"].after = self.jobs["a"]`, `whole` is the entry "a", and `holders` are "a" and
+        "b". Both are in tables, so that is an error. After `self.waiting.append(self.jobs["a"])`, the holders are "a"
+        and the list's item. Only one is in a table, so both become forced aliases."""
         for shared_id, holders in self._holders.items():
             whole = self._entry_by_value_id.get(shared_id)
-            if whole is None:
+            if whole is None:  # only a part is shared, which is left to `warn_of_parts`
                 continue
             pickled_alone = [
                 entry for entry in holders if not (entry.is_tolerated or self._search.is_in_attributes(entry))
             ]
             if not pickled_alone or not self._can_diverge(shared_id):
-                continue
+                continue  # a load keeps the object shared, or its copies can never differ
             in_tables = [entry for entry in holders if not entry.table.is_list]
             is_among_tables = len(in_tables) > 1 and not whole.table.is_list
             is_permitted = self._search.is_restart or all(entry.may_share for entry in pickled_alone)
@@ -278,13 +285,13 @@ class _SharingAmongEntries:
                 )
             for entry in pickled_alone:
                 entry.is_forced_alias = True
-                entry.is_tolerated = is_among_tables
+                entry.is_tolerated = is_among_tables  # sharing with a list alone must not excuse a later error
 
     def warn_of_parts(self) -> None:
         """Warns, once for each attribute, of entries that share only a part."""
         warned = set[str]()  # saves the slow `_can_diverge` after an attribute's warning
         for shared_id, holders in self._holders.items():
-            if shared_id in self._entry_by_value_id:
+            if shared_id in self._entry_by_value_id:  # `check_whole_entries` has handled it
                 continue
             unwarned: dict[str, UsedEntry] = {}
             for entry in holders:
@@ -314,7 +321,7 @@ def _used_entries(tables: Mapping[int, TrackedTable]) -> list[UsedEntry]:
     for table in tables.values():
         for key, value in table.compared_values():
             kind = kind_of(value)
-            if kind in NO_STATE:
+            if kind in NO_STATE:  # holds nothing that a call could change and a dirty check would save
                 continue
             if kind is TypeKind.FROZEN_STRUCT or not is_constant(value):
                 used.append(UsedEntry(table, key, value))

@@ -6,6 +6,8 @@ check, until the job's reference count shows that the variable is gone.
 
 A variable of this file would count as a holder too. So the functions that count references to an entry take its key,
 and write `entries[key]` each time.
+
+`cpython.outside_references(mapping, key)` counts the references to `mapping[key]`, other than the mapping's own.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ def has_outside_holder(table: Table[Any, Any], key: Any, aliases: Collection[Any
     `aliases`: the keys of the entries that are pickled with the attributes, and count as held (aliases.py)."""
     entries = table._entries
     cls = type(entries.get(key))  # a variable with the value itself would count as a holder
+    # An `UnreadEntry` stands for a value that has not been unpickled yet, so no code can hold that value.
     if cls in SCALARS or cls is UnreadEntry or is_constant(entries.get(key)):
         return False
     try:

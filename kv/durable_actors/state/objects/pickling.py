@@ -11,10 +11,14 @@ Suppose that a call stores an object whose `__setstate__` raises. Pickling succe
 `require_loadable` gives the pickle a *trial*: it loads the pickle once, and drops the result (trials.py). If the trial
 fails, so does the call. Trials are slow, so the classes in a pickle decide whether it needs one:
 
-    the class is in            which means                                       trial
-    neither set below          it has passed no trial, or `is_always_tried`      yes
-    only `_loadable_classes`   it has passed one, but has hooks (load_hooks.py)  if a changed value would run a hook
-    `_hookless_classes` too    it has passed one, and has no hooks               no
+    the class                           is in                      trial
+    has passed no trial                 neither set below          yes
+    has passed one, but has hooks       only `_loadable_classes`   if a changed value would run a hook
+    has passed one, and has no hooks    `_hookless_classes` too    no
+
+A *hook* is a user's method that a load runs, such as `__setstate__` (load_hooks.py). Exceptions, and classes with a
+hand-written `__hash__`, stay in the first row (`is_always_tried`). In a trial, a `TrialPlaceholder` takes the place of
+the durable object, so that no hook can change that object.
 """
 
 from __future__ import annotations
@@ -97,16 +101,19 @@ class StateCodec:
         self._actor: Callable[[], object] = lambda: actor
         self._timeout_s = timeout_s
         self.hides_actor = False
-        """Whether this codec comes from `for_trials`."""
+        """Whether this codec comes from `for_trials`, so that its loads get a placeholder for the durable object."""
         self.has_nested_tables = False
         """Whether the entry of a table has ever held another table. If so, state/changes/entries.py looks for such an
         entry to warn of, and state/changes/tracker.py takes no shortcut in a dirty check."""
         encode = partial(StateCodec.encode, weakref.proxy(self))  # `self.encode` would make a reference cycle
         self.references: Final = SavedReferences(None if actor is None else type(actor).__name__, timeout_s, encode)
+        """Saves and loads the `ObjectRef`s in the state. It uses `encode` to test whether a value can be saved."""
         self.tasks = ended.TaskReducer(encode)
+        """Pickles asyncio tasks, for reductions.py."""
         self.not_copied: dict[int, Any] = {}
         """The objects of the open `sharing` block, by id."""
         self.primitives: Final = primitives or PrimitiveReducer()
+        """Pickles locks and semaphores, for reductions.py."""
         self._tried_classes: set[type] = set()
         """The classes that have had a trial, passed or not."""
         self._loadable_classes: set[type] = set()
@@ -158,13 +165,13 @@ class StateCodec:
         """Pickles the objects with one pickler, so that they may share parts. Raises `Unsaveable`.
 
         `number_of`: only for the attributes. Returns the number that is pickled in place of a table.
-        `is_state`: False for a call's result or a message's arguments.
+        `is_state`: False for a call's result or a message's arguments, which cannot hold `ObjectRef`s or threads.
         `has_placeholders`: for a trial. A placeholder takes the place of each object with a `__del__`.
         `after`: a dump to continue, with its pickler.
         `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
         `initial_memo`: containers that are stored apart, and get only a reference (state/changes/diffs/memo.py).
         `covers`: only for the second pass below. The buffers that cover the objects which share memory (views.py).
-        `is_each_alone`: no pickle refers to an earlier one, and `classes_by_value` does not tell the values apart."""
+        `is_each_alone`: for `encode_each`. No pickle refers to an earlier one, and all share one set of classes."""
         if after is None:
             file = PieceFile()
             file.earlier = earlier
@@ -178,6 +185,8 @@ class StateCodec:
             cpython.skip_objects(dump.pickler, initial_memo)
             dump.initial_memo = initial_memo
         dumped = []
+        # The pickler calls `reduce_object`, which finds these options in the context variable `WRITING`, and notes the
+        # classes that it meets in `writing.classes`.
         writing = Writing(self, dump, number_of, is_state, has_placeholders)
         token = WRITING.set(writing)
         try:
@@ -190,16 +199,17 @@ class StateCodec:
                 dumped.append(obj)
                 if is_each_alone:
                     dump.pickler.clear_memo()
-                else:
+                else:  # collect the next value's classes afresh, for `require_loadable`
                     writing.classes = set()
                     writing.reducers = {}
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(dump.pickles), failure) from failure
         finally:
             WRITING.reset(token)
-            warn_of_removed(writing.watched)
+            warn_of_removed(writing.watched)  # if a `__getstate__` has removed an attribute from its live object
         # If some views were written as copies although they overlap, pickle everything a second time, with those views
-        # as views of one buffer (views.py).
+        # as views of one buffer (views.py). `borrowers` are the views that were copied. A continued dump cannot start
+        # again, because its earlier values are not at hand.
         may_start_again = after is None and not covers
         if not dump.views.borrowers or not may_start_again:
             return dump
@@ -264,6 +274,8 @@ class StateCodec:
         self._hookless_classes |= {cls for cls in untried & self._loadable_classes if not has_hooks(cls)}
 
     def _try_load(self, dump: Dump) -> None:
+        """Runs the trial, and raises `Unsaveable` with the position of the value that fails. Empty tables and shallow
+        copies stand for the tables and containers that are stored apart."""
         loaded: list[Any] = []
         try:
             data = b"".join(piece for pieces in dump.pickles for piece in pieces)
@@ -271,7 +283,7 @@ class StateCodec:
                 data,
                 len(dump.pickles),
                 loaded,
-                lambda _: Table(),
+                table_of=lambda _: Table(),
                 is_trial=True,
                 initial_memo=lambda: [container.copy() for container in dump.initial_memo],
             )
@@ -336,22 +348,28 @@ class StateCodec:
         `initial_memo`: returns the containers that stand for the `initial_memo` of `dump`."""
         resolve = None if in_place is None else in_place.resolve
         if find is None and not self.allow_pickle:
-            find = find_only_tables
+            find = find_only_tables  # imports nothing, so only built-in data and tables can load
+        # `find_adapted` makes loaded arrays own their memory, and lets pandas frames know which arrays they share.
+        # `tracker_lists` is its working state during this load.
         tracker_lists: pandas_blocks.TrackerLists = {}
         find = partial(find_adapted, find, tracker_lists)
         load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
         hides_actor = is_trial or self.hides_actor
         actor = TrialPlaceholder() if hides_actor else self.actor
+        # A pickle names functions such as `load_table` (stored_names.py), which find these values in `LOAD_CONTEXT`.
         context = LoadContext(actor, table_of, is_trial, self.references.load, resolve, self.own_store)
         token = LOAD_CONTEXT.set(context)
         try:
             if hides_actor:
+                # `substitute_for`: an object that fails to load only because of a placeholder becomes one too.
                 with on_trial(actor):
                     outdated = load(partial(self._find_on_trial, find), substitute_for=substitute_for)
             else:
                 outdated = load(find)
         finally:
             LOAD_CONTEXT.reset(token)
+        # `has_old_handles`: a handle of the object's own store was saved with the store's name, and should be saved
+        # again without it.
         return outdated._replace(has_old_names=True) if context.has_old_handles else outdated
 
     def _find_on_trial(
@@ -362,6 +380,7 @@ class StateCodec:
         return self._getattr_on_trial if found is getattr else found
 
     def _getattr_on_trial(self, owner: object, name: str, *default: object) -> object:
+        """Loads a bound method of the durable object, as after `self.callback = self.on_done`, as a placeholder."""
         if owner is not LOAD_CONTEXT.get().actor:
             return getattr(owner, name, *default)
         getattr(self.actor, name, *default)  # only to raise if a new version of the class lacks the method
@@ -377,7 +396,7 @@ class StateCodec:
         if not data.startswith(OPAQUE):
             return values.decode(Encoded(data)), False
         loaded: list[Any] = []
-        outdated = self.load(data[1:], 1, loaded, lambda _: Table())
+        outdated = self.load(data[1:], count=1, loaded=loaded, table_of=lambda _: Table())
         return loaded[0], any(outdated)
 
 

@@ -16,6 +16,9 @@ Copies will not do for borrowers that overlap. Suppose that a table's entry is `
 2. `find_covers` finds that the views overlap (overlaps.py). Their *cover* is the memory of `big[0:5]`.
 3. pickling.py pickles the entry again. The second pickle has the cover once, and each view as an offset into it.
 
+An `Extent` (overlaps.py) is a buffer with the addresses at which its memory starts and ends. The functions from
+stored_names.py, such as `new_array_view`, run in a load.
+
 This file imports NumPy only for a `memoryview` that Python alone cannot build.
 
 reductions.py calls the `reduce_` functions. Each returns a *reduction*, as `__reduce__` does, or `NotImplemented` to
@@ -79,6 +82,7 @@ def _stays_a_view(array: Any) -> bool:
 
 
 def reduce_dict_view(view: Any) -> Any:
+    """Reduces `d.keys()` to the call `dict.keys(d)`, and likewise values and items. The view's one referent is `d`."""
     return _DICT_VIEWS[type(view)], tuple(cpython.referents(view))
 
 
@@ -103,7 +107,7 @@ class ViewReducer:
     borrowers: list[Any] = field(default_factory=list)
     """The borrowers that the pickler has met. If there are any, pickling.py calls `find_covers` after the dump."""
     tracker_lists: dict[int, list[Any]] = field(default_factory=dict)
-    """Which blocks and indexes of pandas share their arrays (pandas_blocks.py)."""
+    """Kept here for pandas_blocks.py, which notes which blocks and indexes of pandas share their arrays."""
     pandas_copies: dict[int, Any] = field(default_factory=dict)
     """By the id of a view in a frame, the copy that pandas would pickle. The base of such a view is not saved."""
     _written: set[int] = field(default_factory=set)
@@ -136,7 +140,8 @@ class ViewReducer:
         if len(reduction) == 2:  # a function and its arguments, without a separate state
             return reduction
         # NumPy's other pickle, as for dates and objects, loses the flags. It also gives the array its memory only after
-        # the items, and an item may be a view of the array.
+        # the items, and an item may be a view of the array. So a load first creates the array with its memory, and then
+        # calls `fill_array` with the state. The two Nones are a reduction's unused list items and dict items.
         keeps_strides = array.nbytes > 0 and (base is None or array.flags.forc)
         strides = array.strides if keeps_strides else None
         arguments = array.shape, array.dtype, None, 0, strides  # no buffer, and no offset
@@ -150,7 +155,7 @@ class ViewReducer:
         if not may_borrow_memory(obj) or pickles.IN_DEFINITION.get():
             return NotImplemented
         if type(obj) is memoryview or is_array(obj):
-            reject_mapped_array(obj)
+            reject_mapped_array(obj)  # raises for a writable mapped file, which a loaded copy would not reach
         if type(obj) is memoryview and _needs_numpy(obj):
             import numpy as np  # noqa: PLC0415 - only for such a view
 
@@ -159,7 +164,7 @@ class ViewReducer:
         if self.covers:
             extent = extent_of(obj)
             cover, cover_address = self.covers.get((extent.start, extent.end), (obj, 0))
-            if cover is not obj:
+            if cover is not obj:  # otherwise the object has no cover, or is the cover itself
                 return _reduce_as_view_of(cover, cover_address, extent)
         # No overlap is known, as always in the first pickle, so the object is saved as a copy.
         if type(obj) is memoryview:
