@@ -25,7 +25,8 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -43,6 +44,13 @@ immutable values (`can_be_replaced`)."""
 _THREAD: Final = "the thread"
 _RESOURCE: Final = "the resource in"
 _CALLBACK: Final = "a callback"
+
+_SharingPattern: TypeAlias = tuple[tuple[str, str], ...]
+"""The attribute and the type of each part to which something outside the state refers, as in (("limits", "dict"),)."""
+_HARMLESS_PATTERNS: Final[WeakKeyDictionary[type, set[_SharingPattern]]] = WeakKeyDictionary()
+"""For each class of entities, the patterns for which a search of this process has found no callback."""
+PATTERNS_MAX: Final = 100
+"""The most patterns that are kept for one class. A further pattern is searched at each load."""
 
 
 class HolderSearch:
@@ -105,11 +113,34 @@ class HolderSearch:
         if not any(map(can_be_replaced, parts.values())):
             return
         # This compares reference counts, so it comes before anything that adds references to the parts.
-        in_callbacks = _parts_held_by_callbacks(actor, replaced, parts, self._arguments, in_place_ids)
+        in_callbacks = self._parts_held_by_callbacks(replaced, parts, in_place_ids)
         for holder, objects in [*self._known_holders(saved), (_CALLBACK, in_callbacks)]:
             for part in reachable(objects, actor, skipped=in_place_ids):
                 if id(part) in parts and can_be_replaced(part):
                     yield holder, part
+
+    def _parts_held_by_callbacks(
+        self, created: dict[str, Any], parts: Mapping[int, Any], in_place_ids: set[int]
+    ) -> list[Any]:
+        """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with the parts.
+
+        Only a *shared* part, to which something outside the state refers, can have such a holder. Usually there is
+        none. But after `self.limits = DEFAULTS` every entity has one, and a search visits all entities of the host. So
+        a host does not repeat a search that has found nothing for the same class and the same `_SharingPattern`."""
+        actor = self._live.actor
+        shared_ids = _shared_ids(actor, created, parts, self._arguments) - in_place_ids
+        if not shared_ids:
+            return []
+        if not self._live.has_neighbours:
+            return _search_process(actor, created, parts, self._arguments, shared_ids)
+        harmless = _HARMLESS_PATTERNS.setdefault(type(actor), set())
+        pattern = _sharing_pattern(actor, created, shared_ids)
+        if pattern in harmless:
+            return []
+        held_parts = _search_process(actor, created, parts, self._arguments, shared_ids)
+        if not held_parts and len(harmless) < PATTERNS_MAX:
+            harmless.add(pattern)
+        return held_parts
 
     def _known_holders(self, saved: Container[str]) -> list[tuple[str, list[object]]]:
         """Returns the unsaved attributes, the tasks and the threads: for each, a description and the objects to walk
@@ -164,29 +195,41 @@ def _values_in_init_closures(cls: type) -> list[Any]:
     return cpython.referents(*cells)
 
 
-def _parts_held_by_callbacks(
-    actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any], in_place_ids: set[int]
-) -> list[Any]:
-    """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
-
-    1. Find the parts to which something outside the state refers. Usually there are none.
-    2. Search the whole process for callbacks that hold such a part. That takes some milliseconds.
-    3. Drop the callbacks that belong to the attributes themselves, and so are replaced with them. The rule for that
-       depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value.
-
-    For example, after `atexit.register(self.items.clear)` the list has a reference that the state does not explain.
-    Step 2 finds the bound method `clear`. No attribute reaches that method, so the list is returned."""
-    # Step 1. The code that has passed an argument to `__init__` may still refer to it, so arguments do not count.
+def _shared_ids(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> set[int]:
+    """Returns the ids of the parts that have references from outside the state, unless the `arguments` of `__init__`
+    explain those references."""
     attribute_ids = set(map(id, created.values()))
-    argument_ids = set(map(id, arguments))
-    referenced_ids = _ids_referenced_from_outside(actor, created, parts) - argument_ids
-    referenced_ids -= in_place_ids  # a callback may keep those, so they are not worth a search
+    referenced_ids = _ids_referenced_from_outside(actor, created, parts) - set(map(id, arguments))
     # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
     if referenced_ids - attribute_ids:
         ids_in_arguments = set(map(id, reachable(arguments, leaves=_CALLBACKS)))
         referenced_ids -= ids_in_arguments - attribute_ids
-    # Step 2. The search is repeated after the garbage collection, which runs only if this first search finds something.
-    if not referenced_ids or not _find_callbacks(referenced_ids, parts):
+    return referenced_ids
+
+
+def _sharing_pattern(actor: object, created: dict[str, Any], shared_ids: set[int]) -> _SharingPattern:
+    pattern = []
+    for name, value in created.items():
+        for part_id, part in parts_of([value], actor).items():
+            if part_id in shared_ids:
+                pattern.append((name, type(part).__qualname__))
+    return tuple(sorted(pattern))
+
+
+def _search_process(
+    actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any], shared_ids: set[int]
+) -> list[Any]:
+    """Returns the shared parts that a callback holds.
+
+    1. Search the whole process for callbacks that hold a shared part.
+    2. Drop the callbacks that belong to the attributes themselves, and so are replaced with them. The rule for that
+       depends on whether the held part is an attribute's value, such as `self.items`, or is deeper inside the value.
+
+    For example, after `atexit.register(self.items.clear)` the list has a reference that the state does not explain.
+    Step 1 finds the bound method `clear`. No attribute reaches that method, so the list is returned."""
+    attribute_ids = set(map(id, created.values()))
+    argument_ids = set(map(id, arguments))
+    if not _find_callbacks(shared_ids, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
     # Step 3. The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a
@@ -200,7 +243,7 @@ def _parts_held_by_callbacks(
     # attributes reach that callback only through `bus`, which would continue to append to the old list.
     owned_ids = set(map(id, reachable(created.values(), actor, skipped=global_ids | argument_ids)))
     held_parts = []
-    for callback_id, part_id in _find_callbacks(referenced_ids, parts):
+    for callback_id, part_id in _find_callbacks(shared_ids, parts):
         if part_id in attribute_ids:
             is_harmless = callback_id in owned_ids
         else:

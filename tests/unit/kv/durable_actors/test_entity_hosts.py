@@ -19,6 +19,7 @@ from ray.actor import exit_actor
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, staging
@@ -748,6 +749,34 @@ async def test_simultaneous_activations_share_a_read_and_a_large_state_is_read_a
     gate.open()
     assert await asyncio.gather(*calls) == [2] * 4
     assert [request.op for request in rig.sent if request.op.startswith("scan")] == ["scan_many"] * 2 + ["scan"]
+
+
+DEFAULTS = {"limit": 1}
+CALLBACKS: list[Any] = []
+
+
+class WithDefaults(Tally):
+    def __init__(self, entity_id: str) -> None:
+        super().__init__(entity_id)
+        self.limits = DEFAULTS
+        self.events: list[str] = []
+        if entity_id.startswith("subscriber"):
+            CALLBACKS.append(self.events.append)
+
+
+@on_a_loop
+async def test_a_host_searches_its_process_once_for_a_harmless_global_and_still_finds_a_new_callback(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = world.host(WithDefaults, idle_s=0)
+    await world.call(host, "first", "add")
+    monkeypatch.setattr(cpython, "all_objects", search := Mock(wraps=cpython.all_objects))
+    for entity_id in ("ann", "bob"):
+        await world.call(host, "a", "add", entity_id=entity_id)
+    search.assert_not_called()
+    for entity_id in ("subscriber 1", "subscriber 2"):
+        with pytest.raises(kv.errors.DurableActorError, match="a callback share a list"):
+            await world.call(host, "a", "add", entity_id=entity_id)
 
 
 # -- group commits ----------------------------------------------------------------------------------------------------
