@@ -42,6 +42,7 @@ from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.values import decode_listed
 
 ATTEMPTS: Final = 10
+"""How often `_change` tries its commit before it raises `Conflict`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +97,8 @@ def list_messages(store: Client, key: str | None = None, *, with_arguments: bool
 
 
 def scan_messages(store: Client, key: str | None, *, timeout_s: float) -> Iterator[DurableMessage]:
-    """Like `list_messages`, but yields the messages as they are read, by target. `timeout_s`: for each page."""
+    """For `raft-kv doctor`: like `list_messages`, but yields the messages as they are read, by target. `timeout_s`: for
+    each page."""
     return (row.message for row in _scan(store, key, with_arguments=False, timeout_s=timeout_s))
 
 
@@ -124,8 +126,9 @@ def _scan(
     else:
         prefix = ActorKeys(key).messages
     for message_key, found in scan_with_versions(store, prefix, KEYS_AT_ONCE, timeout_s):
-        stored = StoredMessage.decode_leniently(decode_listed(found.value, False))
+        stored = StoredMessage.decode_leniently(decode_listed(found.value, allow_pickle=False))
         message = _described(store, message_key, stored, with_arguments=with_arguments)
+        # `attempt_ms` is the time of the last failure. `due_ms` is 0 for a message without a delay.
         time_ms = stored.attempt_ms if message.is_failed else (stored.due_ms or stored.sent_ms)
         yield _Row(message, _Rank(not message.is_failed, time_ms, found.version))
 
@@ -152,8 +155,16 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
         if not stored.attempts:
             raise InvalidArgument(f"the message {message_id!r:.80} has not run yet, so it cannot be repeated: wait")
         # The new value has no delay and no attempts. The key says whether a message is failed, so a failed message
-        # needs a new key to wait again.
-        fresh = StoredMessage(0, stored.method, stored.data, stored.sender, time_of_day_ms(store), stored.timer)
+        # needs a new key to wait again. A failed timer keeps its name in the value, which `list_messages` shows. The
+        # new key lacks that name, so the message replaces no timer.
+        fresh = StoredMessage(
+            due_ms=0,
+            method=stored.method,
+            data=stored.data,
+            sender=stored.sender,
+            sent_ms=time_of_day_ms(store),
+            timer=stored.timer,
+        )
         new_key = new_message_key(target, is_own=stored.sender is None) if is_failed_message(key) else key
         return _without_one(key, stored) | {new_key: fresh.encode()}
 
@@ -219,7 +230,7 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         stored = StoredMessage.decode_leniently(found.value)
         commit = EncodedCommit.of(store, {key: found.version}, changes(key, stored))
         # The commit may exceed the quota, because removing or repeating a message may be what frees a full store.
-        if commit.send(store, may_overdraw=True).held:
+        if commit.send(store, may_overdraw=True).held:  # the condition has held, so the commit was applied
             return
     raise Conflict(
         f"the message {message_id!r:.80} has changed {ATTEMPTS} times during this call, so nothing was done: try again",
@@ -253,7 +264,10 @@ def _described(store: Client, key: str, stored: StoredMessage, *, with_arguments
 
 def _arguments(store: Client, data: bytes) -> Any:
     """Returns the decoded arguments, or else their bytes as an `Encoded`, or None if the bytes are damaged."""
-    codec = StateCodec(None, allow_pickle=allows_pickle(store), timeout_s=0, own_store=OwnStore(store, "a message"))
+    # No durable object exists here. The timeout only matters for saving an `ObjectRef`, and this codec only decodes.
+    codec = StateCodec(
+        actor=None, allow_pickle=allows_pickle(store), timeout_s=0, own_store=OwnStore(store, "a message")
+    )
     try:
         return codec.decode(data)
     except Exception:  # a pickle runs its writer's code, which may raise anything

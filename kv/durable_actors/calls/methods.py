@@ -42,7 +42,7 @@ MARKS: Final = "_kv_durable_marks"
 `Method`."""
 
 INSTANCES: Final[dict[int, DurableInstance]] = {}
-"""The instance of each durable object in this process, by the `id()` of its facade."""
+"""By the `id()` of each facade in this process: the `DurableInstance`, which runs and commits the facade's calls."""
 DEACTIVATED: Final = weakref.WeakValueDictionary[int, object]()
 """The objects that were passed to `reject_methods`, by `id()`."""
 IS_INSPECTING: Final = ContextVar("Ray inspects the actor", default=False)
@@ -100,7 +100,7 @@ def target_of(actor: object) -> DurableInstance | LiveObject | None:
     """Returns where a method that was invoked on `actor` has to run:
 
     - A `DurableInstance`: the method is a new call.
-    - A `LiveObject`: the method is part of the running call, or of background work.
+    - A `LiveObject`, whose `actor` is the inner object: the method is part of the running call, or of background work.
     - None: the method runs as in the plain class, for example on a copy, or while Ray takes the facade's `repr`.
 
     Raises `DurableActorError` after `reject_methods`."""
@@ -113,6 +113,7 @@ def target_of(actor: object) -> DurableInstance | LiveObject | None:
         return live
     live = instance.live
     # The actor's own code may reach the facade too, as through a global variable. That begins no new call.
+    # `has_scope` is true in the code of one of the actor's calls, and in the tasks that such code has started.
     if live is not None and live.scheduler.has_scope:
         return live
     return instance
@@ -128,6 +129,8 @@ def _blocking(method: Method) -> Callable[..., Any]:
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         target = target_of(self)
         if isinstance(target, DurableInstance):
+            # `Blocking` waits without suspending, so `run` needs no event loop. `unwrap` returns the method's result,
+            # or raises its exception.
             return run(target.call(Blocking(), method, args, kwargs)).unwrap()
         if target is None:
             return method.function(self, *args, **kwargs)

@@ -21,8 +21,12 @@ Each commit checks the *head*, the key that names the one process which may writ
 of a commit writes anything, that check is the whole commit. For a short time after a successful check, the *read
 lease*, a read needs no further check (lease.py).
 
-A call's *ending* is its result or exception. With write-behind, a call may be answered before its commit. The committer
-then tracks the time of the oldest such answer (`answered_s`), and reports if such calls are lost (`on_loss`).
+A call's *ending* is its result or exception, which its record stores. *Outgoing* writes go outside the state: the items
+of `kv.enqueue`, and the messages of `kv.send`. A *read* is a checkpoint that writes nothing, and whose calls have not
+been answered (`is_awaited_read`), so dropping a read loses nothing.
+
+With write-behind, a call may be answered before its commit. The committer then tracks the time of the oldest such
+answer (`answered_s`), and reports if such calls are lost (`on_loss`).
 """
 
 from __future__ import annotations
@@ -58,7 +62,8 @@ CALLS_AT_ONCE: Final = 1000
 SMALL_BYTES_MAX: Final = 64 * 1024
 SMALL_KEYS_MAX: Final = 1000
 SMALL_BUNDLES_MAX: Final = 8
-"""A larger commit is not sent by a `CommitGroup`."""
+"""The limits of a *small* commit. A host's `CommitGroup` (the *group*) sends the small commits of many entities
+together. An entity makes a larger commit alone, in its own background thread."""
 
 
 @dataclass(slots=True)
@@ -120,7 +125,18 @@ class Committer:
         thread: BackgroundThread,
         on_close: Callable[[], None],
     ) -> None:
-        """`on_close`: called once, in any thread, when the object's memory no longer matches the store."""
+        """Starts with an empty queue.
+
+        Args:
+            current: This process's connection to the store. Its `write` commits if the head is unchanged, and its
+                `compare` only checks the head. Both raise `HeadChanged` otherwise.
+            manifest: Says under which prefixes the attributes and the records are stored.
+            bundles: Turns changed attributes into writes. An entity's attributes share compressed keys, the *bundles*.
+            remembered: The committed records. Like `bundles`, it computes an update in `prepare`, and adopts that
+                update in `apply`, once the commit has succeeded.
+            thread: The object's background thread.
+            on_close: Called once, in any thread, when the object's memory no longer matches the store.
+        """
         self.current: Final = current
         self.is_closed = False
         """Whether the object's memory no longer matches the store, so that no further checkpoint is accepted."""
@@ -139,8 +155,10 @@ class Committer:
         self._bundles = bundles
         self._records_prefix = current.keys.prefix(manifest.records_subtree)
         self._area = StagingArea(current.keys, manifest.attributes_subtree)
+        """Where a commit that is too large for one transaction first puts (*stages*) its values."""
         self._thread = thread
         self._group = current.connection.group
+        """The host's `CommitGroup`. None: the object is no entity."""
         self._on_close: Callable[[], None] | None = on_close
         """None once closed, because the function refers to the object that holds this committer."""
         self._lock = threading.Lock()
@@ -152,6 +170,7 @@ class Committer:
         self._is_duty_taken = False
         """Whether a thread has the duty to commit the queue. The thread that sets this must call `_hand_over`."""
         self._gathering = Gathering(self._queue, self._lock)
+        """Delays a commit briefly, until the queue has `expected_count` checkpoints or callers stop arriving."""
 
     @property
     def is_busy(self) -> bool:
@@ -234,15 +253,17 @@ class Committer:
         A closed committer drops the checkpoint. A read counts as committed at once if only reads are queued before it,
         and the head needs no check: under the read lease, or with `skips_owner_check`, as for `kv.stale`.
 
-        `skips_owner_check` is ignored until the head is taken. Otherwise this could happen to an entity:
+        `skips_owner_check` is ignored until this process has written (*taken*) the head. Otherwise this could happen
+        to an entity:
 
         1. Its previous host sends the commit of `count = 8`, which is delayed.
         2. This host loads `count = 7`, without writing the head, and answers from that state.
         3. The delayed commit applies, because the head is unchanged. The loaded state is now outdated."""
         if skips_owner_check and not self.current.has_taken_head:
-            # A message's delivery answers nobody.
+            # A message's delivery may still skip the check, because no caller gets its answer.
             skips_owner_check = checkpoint.call is not None and checkpoint.call.is_delivery
         with self._lock:
+            # The calls that `admit_answer` has counted are part of this checkpoint.
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
                 checkpoint.is_committed = False
@@ -294,7 +315,7 @@ class Committer:
             if must_start_commit:
                 self._is_duty_taken = True
         is_lone_caller = self._gathering.expected_count == 1 and self._group is None
-        if must_start_commit and is_lone_caller and waiter.may_call_store:
+        if must_start_commit and is_lone_caller and waiter.may_call_store:  # not on an event loop
             try:
                 self._commit_next()
             finally:
@@ -305,7 +326,7 @@ class Committer:
             if checkpoint.is_committed is not None:
                 return checkpoint.is_committed
         if self._group is not None:
-            self._group.note_call()
+            self._group.note_call()  # the group counts the waiting calls, to gather them in one commit
         await waiter.wait(checkpoint.decided)
         return bool(checkpoint.is_committed)
 
@@ -319,10 +340,10 @@ class Committer:
         if not was_duty_taken:
             self._hand_over()
         if self._group is not None:
-            self._group.note_call()
+            self._group.note_call()  # the group counts the waiting calls, to gather them in one commit
 
     def _hand_over(self) -> None:
-        """Passes the duty to commit to the background thread, or gives the duty up if the queue is empty."""
+        """Passes the duty to the background thread or the group, or gives the duty up if the queue is empty."""
         while self._keep_duty_if_needed():
             try:
                 if self._group is None:
@@ -400,7 +421,7 @@ class Committer:
         except OUTAGES as outage:
             # No change was applied: `compare` makes none, and `write` waits out an outage once its commit may be sent.
             outage.outcome = "not_done"
-            self.current.require_store()
+            self.current.require_store()  # raises `UnknownStore` instead if the store is gone
             raise
         except OperationError as rejection:
             return rejection
@@ -424,7 +445,7 @@ class Committer:
                 for author in checkpoint.authors:
                     author.note_committed()
                 for call_id, ending in checkpoint.endings.items():
-                    if self._queued_endings.get(call_id) is ending:
+                    if self._queued_endings.get(call_id) is ending:  # or else a later checkpoint has a newer ending
                         del self._queued_endings[call_id]
         for checkpoint in checkpoints:
             for author in checkpoint.authors:
@@ -437,7 +458,7 @@ class Committer:
         records."""
         changes, outgoing, endings = self._begin_commit(checkpoints)
         delete_state = checkpoints[-1].delete_state
-        if delete_state is not None:
+        if delete_state is not None:  # the object deletes itself, and this function replaces the usual write
             delete_state(outgoing, endings)
             return RecordsUpdate()
         attributes = self._bundles.prepare(changes)
@@ -467,8 +488,8 @@ class Committer:
     def _begin_commit(
         self, checkpoints: Sequence[StateCheckpoint]
     ) -> tuple[Changes, list[Outgoing], dict[str, RecordedEnding]]:
-        """Returns the changes by path, the outgoing writes and the endings of a commit that begins now, and notes its
-        time."""
+        """Returns the merged changes, outgoing writes and endings of a commit that begins now. The changes are by
+        *path*: the key without its prefix. Also sets the times that the commit writes into the head (../head.py)."""
         self.current.committed_s = time_of_day_s(self.current.store)
         if any(checkpoint.counts_as_change for checkpoint in checkpoints):
             self.current.changed_s = self.current.committed_s
@@ -486,6 +507,7 @@ class Committer:
         return writes | {self._records_prefix + path: value for path, value in records.changes.items()}
 
     def _measure(self, checkpoints: Sequence[StateCheckpoint], records: RecordsUpdate, began_s: float) -> None:
+        """Reports a successful commit to the metrics and to the recording of a run, if either is on."""
         if not self.current.meter.observers:
             return
         changes: Changes = {}

@@ -49,7 +49,8 @@ INTERFERENCE: Final = (Conflict, VersionMismatch)
 
 
 class HeadReader:
-    """Reads a state's head and manifest at one moment, for a process that is about to take or to mark the head."""
+    """Reads a state's head and manifest at one moment, for a process that is about to take or to mark the head. The
+    *manifest* is the key that says what the stored state is, and where."""
 
     def __init__(self, store: Client, key: str, abandoned_s: float = ABANDONED_S) -> None:
         self._abandoned_s = abandoned_s
@@ -115,6 +116,7 @@ class OutsideWriter:
         """The write of the marked head, once `mark` has made it. A slow writer adds this write to each of its commits.
         That gives the mark a new version, so other processes do not take the mark for abandoned."""
         self._lease_end_s = 0.0
+        """When the instance's read lease has certainly ended. 0 before `mark`, so that a commit does not wait."""
 
     def mark(self) -> None:
         """Step 1. A missing head needs no mark, because the process that removed the head has waited for the last
@@ -123,6 +125,7 @@ class OutsideWriter:
             return
         mark = {self.keys.head: head_from_outside(self.head, MARKED, time_of_day_s(self._store))}
         with self.transaction() as transaction:
+            # The mark may exceed the quota, because a deletion must work in a full store.
             allow_overdraft(transaction)  # a head of release 1.0.0, or a damaged one, is shorter than its mark
             add_changes(transaction, mark)
             if self.manifest is not None:  # a new version makes a concurrent start or writer fail

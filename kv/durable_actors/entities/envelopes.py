@@ -29,7 +29,8 @@ class CallEnvelope(NamedTuple):
     callers: tuple[str, ...] = ()
     """The ids of the entities' calls that have led to this call, as in `EntityCall.callers`."""
     rows: Sequence[PackedRow] = ()
-    """For a call that is part of a map: the entity's next rows. Such a call has no other arguments."""
+    """For a part of `Entities.map`: the entity's next *rows*, each with the arguments for one run of the method. Such
+    a call has no other arguments, and caller/map_sender.py submits it without `send`."""
 
     def send(self, host: HostHandle, arguments: Arguments, *, is_stream: bool) -> Any:
         """Submits the call to the host. Returns an `ObjectRef`, or for a stream a generator of them."""

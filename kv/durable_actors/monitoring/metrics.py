@@ -67,6 +67,7 @@ class ActorMetrics:
         self._calls: dict[tuple[str, str], list[float]] = {}
         """By method and outcome: the seconds of each phase, and then the number of calls."""
         self._commits = RequestTimes()
+        """The number of commits, their total time, and their count in each bucket of `BOUNDS_S`."""
         self._written_bytes = 0
         self._exported: dict[str, Counter | Gauge] = {}
 
@@ -103,7 +104,7 @@ class ActorMetrics:
             metric = self._exported[name]
             if isinstance(metric, Gauge):
                 metric.set(value, tags)
-            elif value > 0:
+            elif value > 0:  # Ray's counters reject an increase of 0
                 metric.inc(value, tags)
 
     def export_collection(self, collection: str, counts: Mapping[str, int]) -> None:

@@ -62,6 +62,8 @@ def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
 
 
 def has_reference(values: Iterable[Any]) -> bool:
+    """Whether an argument is an `ObjectRef`. creation.py then warns if the actor is detached, because such an actor may
+    outlive the process that keeps the argument."""
     return any(isinstance(value, ray.ObjectRef) for value in values)
 
 
@@ -78,6 +80,8 @@ def keep(handle: Any, references: list[Any]) -> None:
 
 
 def _release_all() -> None:
+    """The loop of the thread that `keep` starts. Drops each actor's references once that actor has ended, and returns
+    when none are left."""
     while True:
         time.sleep(POLL_S)
         with IN_USE:  # makes `ray.shutdown` wait for this block, since even dropping a reference calls into Ray
@@ -92,7 +96,7 @@ def _release_all() -> None:
 
 def _has_ended(actor_id: str, kept: _Kept) -> bool:
     """Whether the creator has dropped its handle, and Ray reports the actor as dead. False if Ray does not answer."""
-    if kept.handle() is not None or connection() is None:
+    if kept.handle() is not None or connection() is None:  # the latter: this process is not connected to Ray
         return False
     with contextlib.suppress(RaftActorsError, ray.exceptions.RayError), head_timeout():
         row = ray_internals.actor_row(actor_id)

@@ -13,7 +13,12 @@ If the store rejects the commit instead, the user's object is rebuilt from the s
 `failure`, and raises `error()`. Other open calls start over on the new object, each as a new `ActorCall` (`next_run`).
 
 An async call, a resumable call and a *stream*, which is the call of a generator, can span several commits. So the store
-may hold a *part* of a call: some or all of its changes, or its record.
+may hold a *part* of a call: some or all of its changes, or its record. Each part waits for its commit in a *checkpoint*
+(commit/checkpoint.py). A *partial record* says that the call has begun, and has not ended. A retry that finds such a
+record normally raises `Interrupted`, but a *resumable* method (`@kv.resumable`) runs again.
+
+A `kv.once` call has an id that the user has chosen. A `kv.atomic` block commits in the middle of a method. A `kv.stale`
+method may answer from an outdated state.
 """
 
 from __future__ import annotations
@@ -80,7 +85,7 @@ class ActorCall:
     because a deletion of the entity forgets `id`, and must still recognise Ray's retry (entities/deletion.py)."""
     is_timer: bool = False
     """Whether the call delivers a timer that the object has set for itself. Unless such a call changes an attribute,
-    commit/committer.py does not count it as a use of the state."""
+    it does not count as a use of the state, so `Entities.prune` may still delete the entity."""
 
     # How far the run has come.
     stage: CallStage = CallStage.OPEN
@@ -190,8 +195,9 @@ class ActorCall:
 
     @contextlib.contextmanager
     def reading_failure(self) -> Iterator[None]:
-        """Resets `failure` after the `with` block, so that the discarded object can be freed. An internal call keeps
-        the field, because the delivery of a message reads it later, and then resets it."""
+        """Surrounds the code that turns `failure` into the caller's error. Resets the field afterwards, so that the
+        discarded object can be freed. The delivery of a message keeps the field, because messages/delivery.py reads it
+        later, and then resets it."""
         try:
             yield
         finally:
@@ -208,13 +214,14 @@ class ActorCall:
         self.measured.enter(RUN)
 
     def close(self) -> None:
+        """Notes that the call has ended. `SKIPPED`: its method never began, as for a retry that a record answers."""
         if self.stage.is_open:
             self.stage = ENDED if self.stage.has_run else CallStage.SKIPPED
 
     def note_committed(self) -> None:
         """Called once for each committed checkpoint of this run, and for a committed record of an earlier run."""
         if self.begins_with_record_only and self.commit is CommitState.UNCOMMITTED:
-            self.commit = CommitState.RECORDED
+            self.commit = CommitState.RECORDED  # the store has the stream's partial record, and no change
         else:
             self.commit = CommitState.COMMITTED
 
@@ -246,7 +253,7 @@ class ActorCall:
         )
 
     def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
-        """Returns the record of the ended call. A stream's record has no result, because `replay` never returns one."""
+        """Returns the record of the ended call. A stream's record has no result, because a retry never gets one."""
         if self.stream is None:
             return ending.record(codec, self.once_fingerprint, self.task_id)
         return RecordedEnding("returned" if ending.failure is None else "raised", is_stream=True)
@@ -265,6 +272,7 @@ class ActorCall:
             return interrupted(self.name, self.failure, advises=self.lacks_resumable)
         if self.failure is not None:
             return own_copy(self.failure)
+        # The call has no error of its own: its object was discarded for another reason.
         return undone(is_in_doubt=self.may_have_committed_part)
 
     def log_final_error(self, error: Exception) -> None:

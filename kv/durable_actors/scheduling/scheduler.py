@@ -132,6 +132,7 @@ class Scheduler:
 
     @property
     def has_scope(self) -> bool:
+        """Whether the running code has set or inherited a scope of this object, and so is the object's own code."""
         return self._present_scope.get() is not None
 
     @property
@@ -399,6 +400,8 @@ class Scheduler:
             task.get_loop().call_soon_threadsafe(self._cancel, task, context=Context())
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
+        """Runs on the task's event loop. A body that has ended since `_cancel_soon` is left alone. A body is cancelled
+        at most once, because `run_body` takes back one cancellation."""
         if task in self._body_tasks and self._body_tasks[task].call not in self._cancelled:
             self._cancelled.add(self._body_tasks[task].call)
             task.cancel()

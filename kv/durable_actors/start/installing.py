@@ -46,7 +46,11 @@ _NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKin
 
 
 class StateInstaller:
-    """Gives its state to one object, whose `__init__` has just returned."""
+    """Gives its state to one object, whose `__init__` has just returned. starting.py creates one for each such object.
+
+    `live.actor` is the user's object, and `live.attributes()` returns the attributes that a commit would save now. A
+    `ChangeTracker` pickles attributes (`dirty_check`) and loads them (`load`). One that is created with `{}` knows no
+    earlier pickles, so its dirty check returns the whole state."""
 
     def __init__(
         self, live: LiveObject, transient: Collection[str], threads: list[threading.Thread], arguments: Iterable[Any]
@@ -57,6 +61,8 @@ class StateInstaller:
         self._class_name = type(live.actor).__name__
         self._has_setstate = hasattr(type(live.actor), "__setstate__")
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
+        """Has the `originals` by name. Its `resolve` pairs a loaded primitive with an original, and its `fill` then
+        gives each paired original the loaded contents."""
         # The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
         # again.
         live.resource_attributes = ResourceAttributes(self._class_name, live.attributes())
@@ -66,8 +72,9 @@ class StateInstaller:
         self.created: Final = CreatedState.of(
             live.attributes(), live.resource_attributes, trial.places, live.codec.own_store
         )
+        """Has the saved `attributes` with the values that `__init__` has given them."""
         self._holders = HolderSearch(live, threads, arguments)
-        if live.has_neighbours:
+        if live.has_neighbours:  # the object is an entity
             self._warn_of_placement_groups()
 
     def _warn_of_placement_groups(self) -> None:
@@ -93,13 +100,13 @@ class StateInstaller:
         # The ids of the objects that a restart would fill in place. A holder may keep those.
         in_place_ids = _ids_with_members(self.in_place.originals.values())
         if not self._has_setstate:
-            self._holders.require_none(created, created, in_place_ids, is_restart=False)
+            self._holders.require_none(replaced=created, saved=created, in_place_ids=in_place_ids, is_restart=False)
             return
         # Suppose that a transient optimizer holds `self.model`, and `__setstate__` is meant to build a new optimizer.
         # To see whether it does, give it a copy of the model, as a restart would. Nothing may then hold the old model.
-        held = {id(part) for _, part in self._holders.find(created, created, in_place_ids)}
+        held = {id(part) for _, part in self._holders.find(replaced=created, saved=created, in_place_ids=in_place_ids)}
         replaced = self._attributes_to_copy(held, in_place_ids) if held else {}
-        if not replaced:
+        if not replaced:  # no copy is needed, so `__setstate__` gets the very objects of `__init__`
             self._assign(dict(self._live.attributes()))
             return
         self._assign(self._live.attributes() | self._copy(replaced))
@@ -141,6 +148,8 @@ class StateInstaller:
                 selected_ids |= unselected.pop(name)
 
     def _mutable_ids(self, value: object) -> set[int]:
+        """Returns the ids of the parts for which it would matter if a holder kept the part while the state got a
+        copy."""
         parts = parts_of([value], self._live.actor)
         return {part_id for part_id, part in parts.items() if can_be_replaced(part)}
 
@@ -150,7 +159,9 @@ class StateInstaller:
         codec = self._live.codec
         copies: dict[str, Any] = {}
         parts = parts_of(attributes.values(), self._live.actor).values()
+        # `releases_something`: freeing the part or its copy runs code, which may delete a temporary folder.
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
+        # A queue with mutable items is not passed through, because a restart would replace those items by copies.
         shared += [original for original in self.in_place.originals.values() if not _has_mutable_items(original)]
         with codec.sharing(shared):
             stored = ChangeTracker(self._class_name, codec, {}).dirty_check(attributes, is_trial=True)
@@ -167,7 +178,7 @@ class StateInstaller:
         start calls this before it takes the state from another actor or class version."""
         if not self._has_setstate:
             attributes = self._with_originals(attributes, tracker)
-            tracker.dirty_check(attributes)
+            tracker.dirty_check(attributes)  # only to raise if the attributes cannot be saved again
             kept = self._names_kept_from_init(attributes)
             self._require_no_holder(
                 _without(self.created.attributes, kept), _without(attributes, kept), is_restart=True
@@ -186,6 +197,7 @@ class StateInstaller:
         `__setstate__` raises."""
         live = self._live
         created = self.created.attributes
+        # `__init__` has started its tasks again. Cancel those that an earlier process had cancelled.
         live.resource_attributes.tasks.restore_cancellations(attributes, tracker.cancelled)
         # Freeing these replaced objects could kill a child actor or delete a temporary folder.
         live.kept_alive = [
@@ -231,7 +243,8 @@ class StateInstaller:
             # Another attribute may share a condition's lock, so for a condition all its parts are looked for.
             ids = set(parts_of([value], actor)) if type(value) is threading.Condition else {id(value)}
             other_values = list(_without(attributes, [name]).values())
-            if not saved_among(ids, other_values, skipped=[actor], separate_tables=table_ids):
+            is_shared = saved_among(ids, other_values, skipped=[actor], separate_tables=table_ids)
+            if not is_shared:
                 attributes[name] = self.in_place.resolve(name, value)
         return attributes
 

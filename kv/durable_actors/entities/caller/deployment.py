@@ -1,5 +1,8 @@
 """`kv.entities`: checks a class, and attaches to its hosts or deploys new ones.
 
+A collection's *plan* is a key in the store that names the class, the settings, and the present *generation*: one set of
+hosts that were started together. A `CollectionRoute` reads and writes the plan, and finds and starts the hosts.
+
 A deployment first starts the new hosts, and then writes the plan, on the condition that the plan is unchanged. So a
 class that cannot be imported replaces nothing, and of two simultaneous deployments one wins.
 
@@ -123,11 +126,14 @@ def entities(
         options = checked_options(ray_actor_options) if ray_actor_options else {}
         plan = _new_plan(durable_class, options, **limits)
         spec = HostSpec(durable_class, options, start_timeout_s)
+        # The store's client rejects blocking calls on an event loop, so there `blocking` uses another thread.
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
     return Entities(settings.store, name)
 
 
 def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan:
+    """Returns the plan that this call would deploy. `options`: the hosts' Ray options. Only their hash is stored, as a
+    part of `code`, because they may hold secrets."""
     methods = methods_of(cls)
     method_codes = [_bytecode(method.function) for method in methods.values()]
     return CollectionPlan(
@@ -145,12 +151,15 @@ def _new_plan(cls: Any, options: object = None, **limits: Any) -> CollectionPlan
 
 
 def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, replaces: bool) -> None:
-    """Attaches to the running hosts, or deploys new ones. Starts over if another process writes the plan meanwhile."""
+    """Attaches to the running hosts, or deploys new ones. Starts over if another process writes the plan meanwhile.
+
+    `plan` is the caller's plan. `old` is the stored plan, or None if there is none."""
     until_s = time.monotonic() + limit_s(spec.start_timeout_s)
-    first, version = route.read_plan()
+    first, key_version = route.read_plan()
     old = first
     while True:
         if old is not None:
+            # Hosts of an incompatible release can be neither used nor replaced, even those of an earlier generation.
             if old.protocol != PROTOCOL and any(map(route.has_hosts, old.generations)):
                 raise route.other_release()
             # `replace=True` replaces only the deployment that this call has found first. If another `kv.entities` has
@@ -160,24 +169,24 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
             if not is_replaceable and route.has_hosts((old.generation, old.hosts)):
                 _warn_of_kept_code(route.name, spec.cls, plan, old)
                 if _may_start_lost_hosts(plan, old):
-                    has_started = route.start_hosts(old, spec, version, until_s)
-                    if has_started:
-                        route.announce(old)
+                    has_started = route.start_hosts(old, spec, key_version, until_s)
+                    if has_started:  # false if no host was missing, or the start was abandoned
+                        route.announce(old)  # tells the hosts to read the plan now
                 return
         # The running hosts may migrate more entities while the new hosts start, so `deploy` repeats the check.
         check = partial(_require_no_newer_state, route, plan, old)
         check()
-        if route.deploy(plan, spec, old, version, until_s, check):
+        if route.deploy(plan, spec, old, key_version, until_s, check):
             _KNOWN_DEPLOYMENTS.setdefault(spec.cls, {})[route.name] = plan.deployment
             return
-        old, version = route.read_plan()
+        old, key_version = route.read_plan()
 
 
 def _require_no_newer_state(route: CollectionRoute, plan: CollectionPlan, old: CollectionPlan | None) -> None:
     """Raises if a stored entity has a higher version than the new class.
 
-    The check reads every manifest, so it runs only if the deployment lowers the version. A state that the check misses
-    is safe too, because each load compares the versions, and raises."""
+    The check reads every entity's *manifest*, the key with its version, so it runs only if the deployment lowers the
+    version. A state that the check misses is safe too, because each load compares the versions, and raises."""
     if old is None or plan.version >= old.version:
         return
     prefix = MANIFESTS + state_prefix(route.name)
@@ -201,6 +210,7 @@ def _warn_of_kept_code(name: str, cls: type, wanted: CollectionPlan, running: Co
     known = _KNOWN_DEPLOYMENTS.setdefault(cls, {})
     is_news = known.get(name) != running.deployment and not ray_internals.is_worker_process()
     known[name] = running.deployment
+    # The three fields that are left out identify hosts and deployments, and say nothing of code or settings.
     compared = [field.name for field in fields(running) if field.name not in ("generation", "deployment", "earlier")]
     differing = [field for field in compared if getattr(wanted, field) != getattr(running, field)]
     has_warned = False
@@ -230,6 +240,7 @@ def _may_start_lost_hosts(wanted: CollectionPlan, running: CollectionPlan) -> bo
 
 
 def _checked_settings(cls: Any) -> DurableSettings:
+    """Returns the options of the class's `@kv.durable`. Raises `ConfigError` if the class cannot be an entity."""
     if is_actor_factory(type(cls)) or not isinstance(cls, type) or not hasattr(cls, SETTINGS):
         raise ConfigError(f"kv.entities cannot use {cls!r:.80}: pass a class with @kv.durable, and without @ray.remote")
     settings: DurableSettings = getattr(cls, SETTINGS)

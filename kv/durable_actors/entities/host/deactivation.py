@@ -104,6 +104,8 @@ class Deactivations:
         await asyncio.gather(*(self.wait(entity_id, Suspending()) for entity_id in self._end_latches.copy()))
 
     def _stop_waiting(self, entity_id: str, ended: Latch) -> None:
+        """Lets the entity's next `__init__` run. Is called at step 4 or after `timeout_s`, perhaps both. By then a
+        later object of the entity may have put its own latch into `_end_latches`, and that latch stays."""
         with self._lock:
             if self._end_latches.get(entity_id) is ended:
                 del self._end_latches[entity_id]
@@ -145,4 +147,5 @@ class Deactivations:
 
 
 def _has_running_code(live: LiveObject) -> bool:
+    """Whether a method of the object is running, or an asyncio task that refers to the object."""
     return bool(live.running or live.scheduler.task_starters())

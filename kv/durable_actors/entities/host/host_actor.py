@@ -1,7 +1,12 @@
 """Runs a host (host.py) as a Ray actor.
 
-This file adds what only Ray has: the way to other hosts, the settings of the process, and *draining* nodes, which Ray
-has marked because they will stop soon. The hosts *relocate* away from such a node (relocator.py).
+The base class `Host` runs the entities. This file adds what only Ray has: the way to other hosts, the settings of the
+process, and *draining* nodes, which Ray has marked because they will stop soon. The hosts *relocate* away from such a
+node (relocator.py).
+
+The collection's *plan* is a key in the store that names the present set of hosts, a *generation*. A deployment or a
+relocation starts a new generation, and then writes the plan. So a host is first *new*, then *serving* while the plan
+names it, and then *replaced*. `Host._plans` knows which. A host that is not serving ends once it is unused.
 """
 
 from __future__ import annotations
@@ -53,7 +58,9 @@ class HostActor(Host):
     """Each deployment derives a class from this one, to give it the `setup`. Runs on Ray's event loop."""
 
     setup: ClassVar[HostSetup]
-    _AWAITS_PLAN_S = 30.0  # the creator sends heartbeats. If it is killed, the host must soon free its resources
+    _AWAITS_PLAN_S = 30.0
+    """Seconds without a call or a heartbeat (`note_deployment`) after which a new host ends. If the deploying process
+    is killed, the host must soon free its resources."""
 
     async def __init__(self, index: int) -> None:  # type: ignore[misc]  # Ray runs it on the event loop
         forbid_exit_actor()
@@ -64,7 +71,7 @@ class HostActor(Host):
         cls = cloudpickle.loads(spec.cls)
         Host.__init__(self, cls, self._route.store_name, self._route.name, plan, index, RayProcess(), time.monotonic)
         self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_serving)
-        if index == 0:
+        if index == 0:  # only one host relocates, or two draining nodes would start two generations
             threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
         self._tasks.append(asyncio.create_task(self._end_before_node()))
         _tune_cycle_collector()
@@ -75,12 +82,13 @@ class HostActor(Host):
 
     async def note_deployment(self) -> None:
         """The heartbeat of a process that is starting hosts. A new host, which no plan names yet, stays alive for it.
-        A present host does not relocate meanwhile, because the new hosts may need the resources."""
-        self._last_needed_s = self._clock()
+        A serving host does not relocate meanwhile, because the new hosts may need the resources."""
+        self._last_needed_s = self._clock()  # `_unused_s_max` counts from this time
         if self._plans.is_serving:
             self._route.gives_way_until_s = time.monotonic() + GIVE_WAY_S
 
     async def close(self) -> None:
+        """Deactivates all entities, and waits for any relocation under way. The caller then kills this host."""
         await asyncio.gather(Host.close(self), asyncio.to_thread(self._relocator.close))
 
     async def _end_before_node(self) -> None:
@@ -91,8 +99,9 @@ class HostActor(Host):
             with contextlib.suppress(Exception), head_timeout():
                 if self._plans.is_replaced:
                     draining = await asyncio.to_thread(draining_nodes)
-                    notice_s = draining.get(this_node_id(), math.inf)
+                    notice_s = draining.get(this_node_id(), math.inf)  # the seconds until this node stops
                     self._is_node_about_to_stop = notice_s < MARGIN_S + 2 * TICK_S
+                    # A pending `ObjectRef` may keep its entity in this host for only half of that time.
                     self._note_drain(notice_s)
 
     def _unused_s_max(self) -> float:
@@ -110,19 +119,24 @@ class HostActor(Host):
         return Host._unused_s_max(self)
 
     def _present_task(self) -> tuple[str, bool]:
+        """Returns the id of the running Ray task, and whether that task may be a retry."""
         return runtime_context().get_task_id(), True  # Ray tells an async actor no attempt number
 
     async def _find(self, host: HostId) -> HostHandle | None:
+        """Returns another host's handle, or None if that host is not running."""
         return await asyncio.to_thread(self._route.find, host)
 
     async def _is_restarting(self, handle: HostHandle) -> bool:
+        """Whether Ray has yet to give another host a process."""
         with head_timeout():
             return await asyncio.to_thread(waits_for_process, handle)
 
     def _cancel(self, reference: CallReference) -> None:
+        """Cancels a call that this host has sent to another host."""
         ray.cancel(reference)
 
     def _kill(self, handle: HostHandle | None, *, restarts: bool) -> None:
+        """Kills a host's process; with None, this host's. A host that `restarts` gets its open calls again."""
         if handle is None:
             handle = runtime_context().current_actor
         ray.kill(handle, no_restart=not restarts)
@@ -145,7 +159,7 @@ def forbid_exit_actor() -> None:
 
 
 def _reject_exit() -> None:
-    """Runs with the globals of Ray's module."""
+    """The new code of `exit_actor`. Runs with the globals of Ray's module, so it has to import the error itself."""
     from raft_actors.kv.durable_actors.errors import DurableActorError  # noqa: PLC0415
 
     raise DurableActorError(

@@ -6,6 +6,9 @@ calls that wait for one commit would keep 64 threads, and each thread would wake
 Instead the coroutine *parks* once the method has ended: it suspends, and its thread takes other work. The commit wakes
 the event loop, once for all its calls, and the loop lets each coroutine return. If the commit has failed, the coroutine
 may have to load the state and run the method again, so it continues in a thread.
+
+A call's *checkpoint* holds the changes that await the commit. Its latch `decided` opens when the checkpoint is
+committed or dropped, and then resolves the futures in `decided.waiters`.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ class Parking(Blocking):
     """The waiter of a call that a `ThreadJob` runs, and that may therefore `park`."""
 
     def __init__(self) -> None:
+        # `Blocking` would forbid blocking calls of the store, because the event loop creates this waiter. But the call
+        # runs in a pool thread.
         self.may_call_store = True
 
 
@@ -38,7 +43,8 @@ def park(checkpoint: StateCheckpoint) -> Generator[StateCheckpoint, None, None]:
 
 
 class _Uncancellable(asyncio.Future[None]):
-    """A task that is cancelled while it awaits this future gets the cancellation only when the future is done."""
+    """A task that is cancelled while it awaits this future gets the cancellation only when the future is done. A thread
+    cannot be stopped, so a cancelled call has to keep its entity's mutex until the job has ended."""
 
     def cancel(self, msg: Any = None) -> bool:
         return False
@@ -62,7 +68,8 @@ class ThreadJob:
 
     @property
     def is_committed(self) -> bool:
-        """Whether the job is parked, and its checkpoint is committed."""
+        """Whether the job is parked, and its checkpoint is committed. If the rest of the coroutine does not block, the
+        event loop then calls `step` itself, instead of `begin`."""
         return self._parked_at is not None and self._parked_at.is_committed is True
 
     def step(self) -> None:
@@ -89,6 +96,7 @@ class ThreadJob:
         self.step()
         checkpoint = self._parked_at
         if checkpoint is not None:
+            # Append before the check, so that a commit between the two lines cannot be missed.
             checkpoint.decided.waiters.append(woken)
             if not checkpoint.decided.is_open:  # the commit will resolve `woken`
                 return

@@ -77,7 +77,10 @@ def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
 
 class ChunkedValues:
     """Turns one object's pickles into writes of keys, and knows which chunks each path has. Two paths never share a
-    chunk, because the path is part of the hash."""
+    chunk, because the path is part of the hash.
+
+    The writes go into `changes`, a dict by path in which `MISSING` removes a key. A chunk's path is `CHUNKS` + its
+    name."""
 
     def __init__(self) -> None:
         self._large: dict[str, _LargeValue] = {}
@@ -221,7 +224,7 @@ class _LargeValue:
         from raft_actors.kv.durable_actors.state.changes.packing import DividedPickle  # noqa: PLC0415 - few actors need it
 
         divided = DividedPickle(pieces, self._last_division)
-        if not is_due:
+        if not is_due:  # the value is divided, and stays so
             return divided
         self._frame_bytes_at_decision = frame_bytes
         self._writes_since_decision = 0
@@ -276,7 +279,7 @@ class _ChunkWriter:
         name = hashlib.sha256(self._salt + view).hexdigest()[:32]
         if compress:
             name = COMPRESSED + name
-        self._changes[CHUNKS + name] = zlib.compress(view, 1) if compress else piece[start:end]
+        self._changes[CHUNKS + name] = zlib.compress(view, level=1) if compress else piece[start:end]
         chunk = _StoredChunk(name, view, fast_hash)
         self._by_fast_hash[fast_hash] = chunk
         return chunk

@@ -28,7 +28,7 @@ class PieceFile(list[bytes]):
     """The pickles of the last dirty check. `write` reuses their pieces where an array's bytes have not changed."""
 
     def write(self, data: Any) -> None:
-        if type(data) is pickle.PickleBuffer:
+        if type(data) is pickle.PickleBuffer:  # a large array's memory
             memory = data.raw()
             piece_for = self._known.piece_for
             self.extend([piece_for(memory[at : at + CHUNK_BYTES]) for at in range(0, len(memory), CHUNK_BYTES)])

@@ -10,6 +10,13 @@ answer is a *reduction*, as from `__reduce__`: a function that a load calls, and
 
 `_reduce_by_kind` lists all cases. A class without a case of its own is *ordinary*. A dump notes its ordinary classes,
 because only those cause trial loads.
+
+The rules depend on what is being pickled, which two fields of `Writing` tell:
+
+    the dump holds                                  is_state    number_of
+    the attributes                                  True        a function
+    another part of the state, as a table's entry   True        None
+    a call's result, or a message's arguments       False       None
 """
 
 from __future__ import annotations
@@ -81,6 +88,7 @@ class Dump:
     pickler: pickle.Pickler
     file: PieceFile
     views: ViewReducer
+    """Reduces arrays and buffers so that those which share memory still do after a load."""
     pickles: list[Pieces] = field(default_factory=list)
     """Each value's pickle, as a list of pieces of bytes (state/changes/pieces.py)."""
     classes: set[type] = field(default_factory=set)
@@ -96,8 +104,11 @@ class _Codec(Protocol):
     """What this file uses of `StateCodec` (pickling.py)."""
 
     has_nested_tables: bool
+    """Set here when a table is pickled whole inside the state. state/changes/entries.py then warns of the cost."""
     hides_actor: bool
+    """Whether the codec is for trial loads, in which a `TrialPlaceholder` stands for the durable object."""
     not_copied: dict[int, Any]
+    """While start/installing.py copies attributes by pickling them: the objects to pass through uncopied, by id."""
     tasks: ended.TaskReducer
 
     @property
@@ -138,6 +149,7 @@ class Writing:
 
 WRITING: Final[ContextVar[Writing]] = ContextVar("durable pickler")
 NOT_COPIED: Final[ContextVar[dict[int, Any]]] = ContextVar("objects that a copy shares, by id")
+"""The codec's `not_copied`, for the load of the copy (`_shared_object`)."""
 
 
 def reduce_object(obj: Any) -> Any:
@@ -149,7 +161,7 @@ def reduce_object(obj: Any) -> Any:
     reduce = writing.reducers.get(cls)
     if reduce:
         return reduce(obj)
-    if cls in writing.classes:
+    if cls in writing.classes:  # already found to be ordinary
         return NotImplemented
     return _reduce_by_kind(obj, writing)
 
@@ -182,11 +194,11 @@ def _reduce_by_kind(obj: Any, writing: Writing) -> Any:
             return reduce_dict_view(obj)
         case TypeKind.ARRAY | TypeKind.DICT_VIEW:
             return NotImplemented
-        case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
+        case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:  # locks, events and queues
             return _reduce_primitive(obj, writing)
         case _ if cls is type(codec.actor):  # a reference to `self` loads as the new `self`
             return (load_actor, ()) if obj is codec.actor and writing.is_state else NotImplemented
-        case _ if cls is TrialPlaceholder and codec.hides_actor:
+        case _ if cls is TrialPlaceholder and codec.hides_actor:  # a value from a trial load is pickled again
             return TrialPlaceholder, ()
         case TypeKind.PLACEMENT_GROUP if writing.is_state:
             return ray_handles.reduce_group(obj)
@@ -194,6 +206,7 @@ def _reduce_by_kind(obj: Any, writing: Writing) -> Any:
             return _reduce_store_handle(obj, codec)
         case _ if kind in _OF_THE_PROCESS:
             return _reduce_process_object(obj, codec, is_state=writing.is_state)
+        # The `__del__` of a trial's copy could delete the original's temporary file, so a trial makes no such copy.
         case _ if writing.has_placeholders and has_finalizer(cls):
             return reduce_to_placeholder(obj, is_state=writing.is_state)
         case _:
@@ -213,7 +226,7 @@ def _reduce_table(obj: Table[Any, Any] | List[Any], writing: Writing) -> Any:
         if not writing.is_state:
             return NotImplemented  # a result gets the list's own pickle, which is a plain list
         if writing.codec.allow_pickle:
-            return List, ((), obj.maxlen), None, iter(obj)
+            return List, ((), obj.maxlen), None, iter(obj)  # a load makes an empty `kv.List`, and appends the items
     return None
 
 
@@ -224,7 +237,8 @@ def _reduce_store_handle(handle: StoreHandle, codec: _Codec) -> Any:
         # A load warns of a handle that a release up to 2.1 has saved with another store's name. Such a handle keeps
         # its old form, so that the next process warns too.
         return NotImplemented
-    # A class's definition is cached for all stores, and a handle in it is a global variable of the program.
+    # `IN_DEFINITION`: the pickler is writing a class by value, with the global variables that its methods use. That
+    # pickle is cached for all stores, so a handle in it keeps its store's name.
     moves_with_state = codec.own_store.owns(handle) and not pickles.IN_DEFINITION.get()
     if isinstance(handle, CollectionHandle):
         return load_collection, (type(handle), None if moves_with_state else handle.store, handle.name)
@@ -235,6 +249,11 @@ def _reduce_store_handle(handle: StoreHandle, codec: _Codec) -> Any:
 
 
 def _reduce_primitive(obj: Any, writing: Writing) -> Any:
+    """Reduces a lock, an event or a queue.
+
+    A thread of `__init__` may already wait on `self.jobs = queue.Queue()`. So such an attribute is loaded *in place*: a
+    start fills the object that `__init__` has made. Any other is loaded as a new object without waiters. An event or
+    queue of threads (`THREAD_SIGNAL`) needs no rule for that, because it consists of locks and plain values."""
     if writing.number_of is not None:  # only the attributes are loaded during a start
         if writing.in_place is None:
             writing.in_place = InPlaceReducer(all_attributes(writing.codec.actor), writing.codec.primitives)
@@ -276,7 +295,7 @@ def _reduce_ordinary(obj: object, writing: Writing, *, has_users_rule: bool) -> 
         reduce_shared_memory = _shared_memory_reducer(cls)
     if reduce_shared_memory is not None:
         writing.reducers[cls] = partial(reduce_shared_memory, writing.dump.views)
-    elif is_watched(cls):
+    elif is_watched(cls):  # `watch` notes the object, for a warning if its `__getstate__` removes attributes
         writing.reducers[cls] = partial(watch, writing.watched)
     else:
         return NotImplemented

@@ -5,6 +5,13 @@ for such containers among the objects that the attributes' pickler has written. 
 set's changes, and the attribute's pickle holds only a reference to the set (memo.py). If the set shrinks to half that
 size, or gets a mutable item, it is pickled with its attribute again. So tracking is only a matter of cost.
 
+The reference works through the pickler's *memo*, the numbered list of the objects that it has already written. The
+pickler and the unpickler both start with the tracked containers in their memo. Each container has a *path*, its key
+below the actor's prefix, and each path has a fixed index in the memo (`MEMO_INDEXES`): "d/2" has 258.
+
+A `TrackedContainer` holds the user's container as `live`, and stores it as a *base*, which is a whole pickle, followed
+by diffs.
+
 For each tracked container, `attribute_by_path` names one attribute whose pickle refers to the container. A container to
 which no attribute refers is no longer part of the state.
 """
@@ -73,7 +80,8 @@ class TrackedContainers:
             for container in self._saved.values():
                 container.read(container_values)
         self.has_new_fields = False
-        """Whether the load has given an item the default of a new field."""
+        """Whether the load has given an item the default of a field that its class has gained. The start then has to
+        commit that default (start/starting.py)."""
 
         # The dirty check in progress.
         self._tracked = self._saved.copy()
@@ -97,7 +105,8 @@ class TrackedContainers:
         """The containers that the last search has found for the first time, by id. The next search may choose them."""
 
     def load(self, find: Finder | None) -> list[Any]:
-        """Builds the containers, and returns the initial memo. Raises whatever the items' own methods raise."""
+        """Builds the containers, and returns the memo with which the attributes are then loaded. `find`: looks up the
+        classes that a pickle names. Raises whatever the items' own methods raise."""
         for container in self._saved.values():
             self.has_new_fields |= container.load(find)
         # A stored pickle could append to a list in its memo. `FILLERS` is shared by the process, so a load gets None
@@ -157,6 +166,7 @@ class TrackedContainers:
         self._until_search = self._search_pause
         self._searched_bytes = size_bytes
         chosen = self._choose(dump, has_doubled=has_doubled)
+        # The number of paths is fixed. A chosen container that gets none stays in its attribute's pickle.
         free_paths = [path for path in MEMO_INDEXES if path not in self._saved]
         for path, live in zip(free_paths, chosen, strict=False):
             self._tracked[path] = TrackedContainer(path, self._codec, self._chunks, live)
@@ -200,6 +210,8 @@ class TrackedContainers:
             with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
                 updates[path] = self._tracked[path].compare()
         without_update = self._tracked.keys() - updates.keys()  # no attribute refers to it, or its comparison failed
+        # After `self.best = self.points[0]`, a load would make two objects of that tuple if `points` were stored apart.
+        # So a container that shares an item with the rest of the state is unfit too.
         unfit = without_update | paths_with_shared_items(updates, dump, tables)
         if unfit - self._saved.keys():  # a container that `search` has only just chosen
             self._back_off()
@@ -225,7 +237,7 @@ class TrackedContainers:
             growth_bytes += container.remove(changes)
         if any(container.dirty_check_count < WORTHWHILE_DIRTY_CHECKS for container in ended):
             self._back_off()
-        elif ended:
+        elif ended:  # tracking was worthwhile, so undo any back-off
             self._set_search_pause(SEARCH_PAUSE_MIN)
         for path, container in self._tracked.items():
             container.save(self._updates.pop(path), changes)
@@ -272,7 +284,7 @@ def _may_be_diffable(container: Any) -> bool:
     most containers fast."""
     try:
         items = container.items() if type(container) is dict else container
-        take_census([list(islice(items, 16))])
+        take_census([list(islice(items, 16))])  # raises `NotDiffable` for a mutable item
     except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
         return False
     reducers = reducers_of(type(container))
