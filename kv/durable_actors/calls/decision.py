@@ -82,12 +82,13 @@ def decide(
     elif loss == "expired":
         return RejectCall(may_have_run(call.name), checks_owner=True)
     elif loss == "deleted" and call.method is not None and not call.method.may_run_again_after_items:
+        # The caller may have items of the earlier run, and a second run might yield other ones.
         return RejectCall(interrupted_stream(call.name), checks_owner=True)
 
     # Without an id, no record could tell whether an undone run has left changes in the store.
     may_have_unrecorded_part = call.id is None and call.earlier_runs.may_have_part
     if not has_arguments or may_have_unrecorded_part:
-        return RejectCall(call.error(), checks_owner=False)
+        return RejectCall(call.error(), checks_owner=False)  # that error says what is left of the undone run
     return RunMethod(resumes=True) if resumes else _RUN
 
 

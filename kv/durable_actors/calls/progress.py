@@ -29,15 +29,17 @@ class ObjectDiscarded(BaseException):
 async def commit_block(live: LiveObject, call: ActorCall) -> None:
     """Commits what a sync resumable call has changed so far. atomic_blocks.py calls this at the end of an outermost
     `kv.atomic` block. Raises `ObjectDiscarded` if the object can commit nothing more."""
-    # If the store is down, the `ActorCall` that waits for the checkpoint gets the error. So `block` waits in place of
-    # the resumable call, which can then run again once the store is back.
+    # If the store is down, its error is put into `failure` of the `ActorCall` that waits for the checkpoint. The
+    # resumable call should not fail, but run again once the store is back. So a pseudo-call, `block`, waits instead.
     block = ActorCall(call.name)
     waiter = Blocking()
-    live.find_changes(block)
+    live.find_changes(block)  # the dirty check, which discards the object if a value cannot be saved
     checkpoint = live.checkpoint(block, skips_owner_check=True)  # without changes, do not contact the store
     # A sync method on the actor's event loop keeps the mutex: no other call could run while it blocks that loop.
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
+        # `in_phase` only measures the time. `reading_failure` resets `block.failure` afterwards, so that the error does
+        # not keep a discarded object in memory.
         with call.in_phase(COMMIT), block.reading_failure():
             await live.committer.wait(waiter, checkpoint)
     if live.is_discarded or live.committer.is_closed:
@@ -52,7 +54,7 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
     take the mutex, block on that lock, and never give the mutex back. So a method that runs alone keeps the mutex while
     such a lock is held."""
     scheduler = live.scheduler
-    if scheduler.is_in_hold() and live.has_held_lock():
+    if scheduler.is_in_hold() and live.has_held_lock():  # the method runs alone, and a lock is held
         if scheduler.mutex.is_contended_for_long():
             warn_once(
                 "%s cannot let the waiting calls run, because a lock of the actor is held: release the lock before "
@@ -66,7 +68,7 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
             # is.
             scheduler.begin_step()
         return
-    hold = scheduler.pause()
+    hold = scheduler.pause()  # releases the mutex; with `hold`, a method that ran alone does so again after `resume`
     try:
         yield
     finally:

@@ -39,15 +39,17 @@ class Gathering:
         """When the last caller arrived, or when `wait` began if that is later."""
 
     def note_duration(self, commit_s: float) -> None:
+        """Call this after each commit, with the seconds that the commit took."""
         self._gap_s = min(commit_s, self._gap_s_max)
 
     def note_arrival(self) -> None:
+        """Call this after adding a caller to the queue."""
         self._last_arrival_s = time.monotonic()
         if len(self._queue) == self.expected_count:
             self._complete.notify()
 
     def wait(self) -> None:
-        """Returns when the expected callers have arrived, or no further caller comes."""
+        """Returns when the expected callers have arrived, or no further caller comes. Releases `lock` meanwhile."""
         self._last_arrival_s = time.monotonic()
         deadline_s = self._last_arrival_s + GAPS * self._gap_s
         while len(self._queue) < self.expected_count:

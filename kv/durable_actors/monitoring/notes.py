@@ -38,7 +38,7 @@ class NotesWriter:
         """Writes the notes if they have changed, and returns whether they had. Raises the store's errors, and the next
         call tries again."""
         unsaved = self._unsaved(live)
-        logged = advice.FOR_DOCTOR.copy()
+        logged = advice.FOR_DOCTOR.copy()  # the latest warning of each kind that this process has logged
         # A rebuilt object (another `live`) counts as a change. The object may have been rebuilt because the state was
         # deleted or restored, and the stored notes are then gone or out of date.
         present = weakref.ref(live), unsaved, logged

@@ -10,9 +10,12 @@ that value by the saved 7. The steps, in `ObjectBuilder._give_state`:
 5. Wait for the rest of the previous process's *read lease*, the short time in which that process may still answer reads
    from memory (commit/lease.py). Commit what has changed, with the class's version.
 
-An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
-prefixes (layout.py). Step 5 commits the result of a dirty check, which pickles the attributes and compares them with
-the stored bytes.
+One pass through these steps is a *build*, which calls/lifecycle.py asks for. An *instance* is one process of the actor,
+or one activation of an entity. Whatever differs between those two comes from `Dependencies`, such as the *succession*:
+the rules for which instance may take a state over. A state is *inherited* if it comes from another Ray actor.
+
+The *manifest* is the key that names the state's class, version and key prefixes (layout.py). Step 5 commits the result
+of a dirty check, which pickles the attributes and compares them with the stored bytes.
 """
 
 from __future__ import annotations
@@ -109,6 +112,7 @@ class ObjectBuilder:
         self._process = dependencies.process
         history = dependencies.history
         self._groups = InitGroups(self._process, history.groups, history.note_groups)
+        """The placement groups that `__init__` creates. Each build removes those of the previous `__init__`."""
         self._scope = stand_ins.scope_of(settings.store)
         """The test in which the object was created; None outside a test. If the first connection fails, a later attempt
         must not connect to the store of the next test."""
@@ -122,7 +126,7 @@ class ObjectBuilder:
         self.meter.observers.extend(dependencies.observers)
         self.has_left_resources = False
         """Whether a failed build has left resources behind: threads, tasks or child actors that `__init__` had started.
-        `__init__` must then not run again in this process."""
+        calls/lifecycle.py must then not run `__init__` again in this process."""
         self._has_begun_load = False
         """Whether a build of this instance has read the state, or has begun to take the head (`_load`)."""
         self._has_started_once = False
@@ -155,7 +159,8 @@ class ObjectBuilder:
             live = self._dependencies.new_object(
                 self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
             )
-            live.has_neighbours = self._process.has_neighbours
+            live.has_neighbours = self._process.has_neighbours  # true for an entity, which shares its process
+            # The build runs as a pseudo-call, `live.constructor`, which has the object's mutex until `end_step`.
             with live.scheduler.scoped(Scope(live.constructor)):
                 await live.scheduler.acquire_for_step(waiter, live.constructor.name)
                 try:
@@ -185,14 +190,15 @@ class ObjectBuilder:
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in old_threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
-        created = installer.created
+        created = installer.created  # describes the attributes as `__init__` has left them
         sent_by_init = tuple(live.unsent.outgoing)  # the writes of `kv.send` and `kv.enqueue`
 
         with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored, bundles = await self._run_store_job(waiter, partial(self._load, trial), waits=waits)
-            # If this actor may have run calls before, a deletion or a copy has removed their records with the old
-            # state.
+            # `is_replaced`: the state is missing, or was last written by a deletion or a copy. If this actor has run
+            # calls before, their records may be gone. calls/instance.py then knows that a retry without a record may
+            # have run already.
             if stored.is_replaced and (self._process.is_restarted() or not is_first_build):
                 live.current.may_lack_records = True
             if stored.exists:
@@ -207,18 +213,19 @@ class ObjectBuilder:
                     tracker = ChangeTracker(self._class_name, live.codec, {})
                     self._detach_arguments(installer)
                     installer.keep_created()
-                changes = live.run_dirty_check(tracker, authors=set())
+                changes = live.run_dirty_check(tracker, authors=set())  # no call has run yet
 
         with live.scheduler.hold():  # step 5
             remembered = self._remembered_calls(stored)
 
             def commit_start() -> tuple[ActorManifest, Changes]:
                 # `__init__` runs at every start, but its queue items and records must be committed only once: by the
-                # start that creates the state.
+                # start that creates the state. `live.unsent` collects both for the next commit.
                 if stored.exists:
                     live.unsent.outgoing = []
                     live.unsent.endings = {}
                 manifest = self._next_manifest(created, stored.manifest)
+                # This hook decides which messages of `__init__` join the commit (messages/init_messages.py).
                 manifest = self._dependencies.before_start_commit(live, stored, sent_by_init, manifest)
                 deferred = self._write_start(
                     live, stored, bundles, manifest, changes, remembered, tracker.has_new_fields
@@ -233,12 +240,14 @@ class ObjectBuilder:
 
         assert self.current is not None
         committer = Committer(self.current, manifest, bundles, remembered, self._thread, on_close)
-        live.open(tracker, committer, deferred)
+        live.open(tracker, committer, deferred)  # from now on, calls can run
+        # A thread of `__init__` may be waiting on a queue or event into which step 4 has loaded the saved contents.
         installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
 
     # -- the object ---------------------------------------------------------------------------------------------------
 
     async def _construct(self, live: LiveObject) -> None:
+        """Gives the empty object its `preset` attributes, and runs `__init__`."""
         construction = self._construction
         for name, value in construction.preset.items():
             if inspect.ismemberdescriptor(getattr(construction.cls, name, None)):  # a slot
@@ -276,6 +285,8 @@ class ObjectBuilder:
         migrates = has_to_migrate(manifest, self._settings)
         tracker = ChangeTracker(self._class_name, codec, stored)
         saved: dict[str, Any] = {}
+        # `in_place` loads the queues, events and locks of threads into the ones that `__init__` has made. `begin`
+        # forgets an earlier load, such as the trial of step 2.
         installer.in_place.begin()
         try:
             if migrates:
@@ -326,6 +337,7 @@ class ObjectBuilder:
         return result
 
     def _retrying(self, job: Callable[[], T], *, waits: bool) -> T:
+        """Runs the job. In an outage of the store, retries the job if `waits`, and otherwise raises."""
         outage = OutageWait(self._settings.store)
         with self._store_lock:
             while not self.is_closed:
@@ -333,7 +345,7 @@ class ObjectBuilder:
                     return job()
                 except OUTAGES as failure:
                     if self.current is not None:
-                        self.current.require_store()
+                        self.current.require_store()  # raises if the store is gone, and not merely down
                     if not waits:
                         failure.outcome = "not_done"  # a start changes nothing that a call could see
                         raise
@@ -353,6 +365,15 @@ class ObjectBuilder:
         """Steps 2 and 3. Returns the state with its bundles unpacked, and those bundles. A *bundle* is one key that
         holds several of an entity's values, compressed (commit/bundles.py).
 
+        An entity's first load tries to read the whole state with one query. The result, `found`, chooses the path:
+
+            `found`   when                                              path
+            keys      the entity is stored                              `load_at_once`, which does not take the head
+            {}        the entity is new                                 `take_if_empty`, which reads nothing more
+            None      a durable actor, a large state, or a later load   `load`, which takes both steps in full
+
+        The first two paths return None if they need `load` after all, as for a state of another version.
+
         Only an entity's first load may skip taking the head, and leave that to the first commit. If every load did so,
         another busy instance could change the head before each commit, and a call would run again for ever."""
         loader = self._loader()
@@ -363,6 +384,7 @@ class ObjectBuilder:
             stored = loader.take_if_empty()
         if stored is None:
             stored = loader.load(trial)
+        # Whether a state that has no bundles yet may get them: only an entity's, and if the store allows large values.
         may_convert = self._dependencies.uses_bundles and value_bytes_max(loader.current.store) >= VALUE_LIMIT_BYTES_MIN
         bundles = Bundles()
         values = bundles.load(stored.manifest, stored.attributes, may_convert=may_convert)
@@ -389,12 +411,15 @@ class ObjectBuilder:
         return CurrentInstance(self._settings, connection, key, self.meter, succession.actor_id, succession.step_down)
 
     def _remembered_calls(self, stored: StoredState) -> RememberedCalls:
+        """Returns the object that keeps the records of past calls, filled with the stored records."""
         assert self.current is not None
         committed_s = self.current.committed_s if stored.exists else None
         loaded_s = time_of_day_s(self.current.store)
         return self._dependencies.records(self._settings, stored.records, time.monotonic(), committed_s, loaded_s)
 
     def _next_manifest(self, created: CreatedState, old: ActorManifest) -> ActorManifest:
+        """Returns the manifest for step 5. Its field `initial` has hashes of the values that `__init__` has set, by
+        which a later start notices that its own `__init__` sets other values."""
         initial = created.initial(old, self._settings)
         number = max(old.format, FORMAT)  # a state with bundles keeps its higher number
         return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=number)
@@ -428,15 +453,18 @@ class ObjectBuilder:
         records_prefix = keys.prefix(manifest.records_subtree)
         attributes = bundles.prepare(changes)
         writes = attributes.writes(keys, manifest)
+        # `repairs` tidy the stored records: for example, they remove a result that no record uses.
         writes |= {records_prefix + path: value for path, value in calls.repairs.items()}
         must_write_manifest = not stored.exists or _differs_essentially(manifest, old)
         if must_write_manifest or manifest != old:
             writes.setdefault(keys.manifest, manifest.encode())  # a conversion has added it, with a higher format
-        if manifest.version != old.version:  # a migration is a commit, but no use of the state, so `changed_s` stays
+        if manifest.version != old.version:
+            # The head stores the times of the last commit and of the last change. A migration advances only the first
+            # time, so that `Entities.prune` does not take the migration for a use of the state.
             self.current.committed_s = time_of_day_s(self.current.store)
         unsent = live.unsent
         update = None
-        if unsent.endings:
+        if unsent.endings:  # the records from `__init__`, if this start creates the state
             update = calls.prepare(unsent.endings, time.monotonic())
             writes |= {records_prefix + path: value for path, value in update.changes.items()}
 
@@ -459,6 +487,7 @@ class ObjectBuilder:
             if manifest != old:
                 self.current.write({keys.manifest: manifest.encode()}, unsent.outgoing, may_overdraw=True)
             return changes
+        # The store has what the two `prepare` calls have planned, so `bundles` and `calls` may now count it as stored.
         bundles.apply(attributes)
         if update is not None:
             calls.apply(update)
@@ -476,7 +505,8 @@ class ObjectBuilder:
         self.meter.committed(measurement)
 
     def _log_first_start(self, created: CreatedState, stored: StoredState) -> None:
-        """Logs what may surprise the user of a new actor."""
+        """Logs, once in each instance, what may surprise the user: that the state is inherited, or that saved values
+        have replaced new values of `__init__`. The succession adds the warnings for its kind of object."""
         if self._has_started_once:
             return
         assert self.current is not None
@@ -497,8 +527,8 @@ class ObjectBuilder:
 
 
 def _differs_essentially(new: ActorManifest, old: ActorManifest) -> bool:
-    """Whether the manifests differ in more than `format` and `sent_by_init`. A change of only those two is written too,
-    but does not fail a start in a full store."""
+    """Whether the manifests differ in more than `format` and `sent_by_init`, the methods to which `__init__` has sent
+    messages. A change of only those two is written too, but does not fail a start in a full store."""
     return new != replace(old, format=new.format, sent_by_init=new.sent_by_init)
 
 

@@ -8,7 +8,11 @@ An actor has three classes, each derived from the one above it. For an async `Co
     the facade's class   `facade_class(cls)`   this file       sync again
 
 The *facade* is the object that Ray holds. It shares its attributes with an *inner object* of the user's class, on which
-the methods run (wrappers.py).
+the methods run (wrappers.py). `INSTANCES` maps a facade's id to its *instance*, which runs the calls.
+
+A *wrapper*, made by `wrap`, is a function that runs a method as a durable call. Its attribute `WRAPPED` describes that
+method. `@kv.durable` has already put wrappers into the user's class, each sync or async like its method. Only most
+special methods, such as `__len__`, have none there.
 
 Ray reaches an actor's code in two ways, which need different forms of one method:
 
@@ -92,12 +96,20 @@ def adapt(cls: Any, *, is_async: bool) -> None:
         _adapt_member(cls, name, member, is_async=is_async)
     setattr(cls, CONFIRM, _added_method(CONFIRM, confirm, is_async=is_async))
     setattr(cls, DELIVER, _added_method(DELIVER, deliver, is_async=is_async))
-    ray_internals.wrap_function_calls(cls, wrap_ray_call)
+    ray_internals.wrap_function_calls(cls, wrap_ray_call)  # replaces `cls.__ray_call__`
     cls.__new__ = staticmethod(new)
 
 
 def _adapt_member(cls: type, name: str, member: object, *, is_async: bool) -> None:
-    """Overrides one attribute of the user's class in Ray's subclass, if Ray needs another wrapper for it."""
+    """Overrides one attribute of the user's class in Ray's subclass, if Ray needs another wrapper for it:
+
+        the user's class has                          Ray's subclass gets
+        a wrapper, sync or async like the actor       nothing, and inherits that wrapper
+        a sync wrapper, in an async actor             an async wrapper of the same method
+        a function without a wrapper, as `__len__`    a wrapper, sync or async like the actor
+        a static method or a class method             that method inside `_counted`
+
+    A function that Ray has defined in the subclass itself (`vars(cls)`) is not replaced by a wrapper."""
     if inspect.isfunction(member):
         has_fitting_wrapper = hasattr(member, WRAPPED) and methods.is_async_function(member) == is_async
         if has_fitting_wrapper or name in vars(cls):
@@ -162,7 +174,7 @@ def facade_class(cls: Any) -> type:
         "__ray_shutdown__": shut_down,
         "__module__": cls.__module__,
         RAYS_CLASS: cls,
-        "__init__": cls.__base__.__init__,
+        "__init__": cls.__base__.__init__,  # `reachable_members` omits it, because a handle has its own `__init__`
         "__repr__": functools.partialmethod(inspected, cls.__base__.__repr__, fallback=cls.__name__),
     }
     if "__bool__" in members or "__len__" in members:
@@ -203,12 +215,13 @@ def _counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a function that Ray runs outside any durable call, such as a static method. If the function kills the
     process too often, the wrapper raises instead of running it again (start/crashes.py)."""
     block = functools.partial(counting_deaths, name, methods.is_generator(function))
-    return within(block, function)
+    return within(block, function)  # runs `function` inside `with block(args, kwargs):`
 
 
 def counting_deaths(name: str, is_stream: bool, *_: object) -> contextlib.AbstractContextManager[None]:
     """Returns the block in which `_counted` runs its function. A static method has no `self` that would lead to the
-    instance. So this looks for the instance that is this process's Ray actor."""
+    instance. So this looks for the instance that is this process's Ray actor (`has_own_process`), newest first. Other
+    instances belong to ordinary durable objects in the process. `_`: the function's arguments, which are not needed."""
     for instance in reversed(INSTANCES.copy().values()):
         if instance.process.has_own_process:
             return instance.counting_deaths(name, is_stream=is_stream)
@@ -290,7 +303,8 @@ async def in_own_thread(job: Callable[[], Any]) -> Any:
     needs too. The job would have to wait for a free thread there, and a compiled graph's loop would occupy that thread
     forever."""
     job_in_context = functools.partial(copy_context().run, job)
-    # The future is not put into a variable, because the traceback of its exception would hold this frame.
+    # `submit_once` starts the thread. A thread cannot be cancelled, so `shield` keeps a cancellation from its future. A
+    # variable for that future would make a reference cycle: future, exception, traceback, this frame, future.
     return await asyncio.shield(asyncio.wrap_future(submit_once(job_in_context)))
 
 

@@ -8,6 +8,8 @@ you move or rename one, add its old name to kv/pickling/renamed.py.
 
 Everything else is in the collection's route (entities/routes.py), of which `route_to` keeps one in each process. The
 route has the client of the store, and caches the plan: the key that names the hosts and lists the class's methods.
+
+`delete_entity` chooses between the two kinds of deletion: by the entity itself, or from outside.
 """
 
 from __future__ import annotations
@@ -111,7 +113,7 @@ def blocking(job: Callable[[], T]) -> T:
 def delete_entity(store: Client, name: str, entity_id: str, *, unchanged_s: float | None) -> bool:
     """Does what `Entities.delete` describes, for an entity of the collection `name`."""
     key = state_prefix(name) + entity_id
-    caller = running_object()
+    caller = running_object()  # the durable object whose code has called `delete`, if any
     live = live_object_of(caller)
     if live is None and caller is not None:
         # The calling entity has moved to another host, and has left this thread behind. Its call runs again in that

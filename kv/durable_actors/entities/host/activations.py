@@ -9,6 +9,8 @@ neighbour: another entity of this host.
 
 After a deployment, each entity *moves*: the replaced host deactivates the entity, and then a new host loads it.
 `release` and `force_moves` decide when. A deletion (`note_deletion`) and the host's end (`close`) deactivate too.
+Unlike `evict`, these four can end an activation that has open calls. Such a call raises `Deactivated` to the host,
+which may try the call again with the same id.
 
 `hanging_calls` finds the calls that make no progress, for the host's status.
 """
@@ -100,6 +102,7 @@ class Activations:
         # Whatever store the class names now, the host has to follow the plan of its own deployment.
         settings = replace(getattr(cls, SETTINGS), store=store)
         self.shared: Final = SharedServices(settings, plan.deployment, clock)
+        """What all entities of this host share, such as their settings and the pools of threads."""
         self.suspects: Final = EntitySuspects(process)
         """Knows which entities were running when this host's last process died, and runs those one at a time. An entity
         that keeps killing the host is *barred*: its calls raise for ten minutes."""
@@ -137,12 +140,13 @@ class Activations:
             return None
         # An activation whose time is over ends now, so that no call depends on when `evict` runs.
         is_over = activation.used_s <= self._clock() - self._plan.idle_s and activation.is_idle
+        # DEACTIVATING: the activation has ended by itself, as when the entity has deleted itself.
         if is_over or activation.state is ActivationState.DEACTIVATING:
             self._deactivate(entity_id, Cause.IDLE)
             return None
         return activation
 
-    # -- calls and messages. Each raises `Deactivated` ----------------------------------------------------------------
+    # -- calls and messages. Each may raise `Deactivated` -------------------------------------------------------------
 
     async def call(
         self, entity_id: str, call: EntityCall, arguments: Arguments, adapt: Callable[[Method], Method] | None = None
@@ -169,7 +173,7 @@ class Activations:
                 contextlib.aclosing(items_of(activation, call, method, arguments)) as items,
             ):
                 async for item in items:
-                    activation.open_calls[call].since_s = self._clock()
+                    activation.open_calls[call].since_s = self._clock()  # an item is progress, for `hanging_calls`
                     may_run_again = method.may_run_again_after_items
                     yield item
         except Deactivated as ended:
@@ -185,7 +189,7 @@ class Activations:
             return await activation.deliver(call, message)
 
     def _method(self, name: str, *, is_stream: bool) -> Method:
-        """The caller has checked the name, but perhaps against the plan of an earlier class."""
+        """Returns the method. The calling process has checked the name, but perhaps against an earlier class."""
         self._require_deployed_class()  # the better explanation of a missing method
         method = self._methods.get(name)
         if method is None or method.is_generator != is_stream:
@@ -219,8 +223,9 @@ class Activations:
         self._called[activation] = entity_id
         mutex = contextlib.nullcontext() if self._plan.is_async else activation.mutex
         try:
+            # `watching`: if the process dies during the block, that death can count against this entity.
             async with mutex, self.suspects.watching(entity_id):
-                activation.raise_if_deactivating()
+                activation.raise_if_deactivating()  # the activation may have ended while this call waited
                 yield activation
         except (SystemExit, KeyboardInterrupt) as stop:  # either would end the event loop, and so every neighbour
             raise DurableActorError(
@@ -236,7 +241,7 @@ class Activations:
         del activation.open_calls[call]
         if not activation.open_calls:
             del self._called[activation]
-        if self._activations.get(entity_id) is activation:
+        if self._activations.get(entity_id) is activation:  # otherwise the activation has ended during the call
             self._note_use(entity_id)
             has_failed_to_load = not activation.has_loaded and not activation.open_calls
             if has_failed_to_load or activation.state is ActivationState.DEACTIVATING:
@@ -245,7 +250,7 @@ class Activations:
             self.evict(examined_max=EXAMINED_AT_A_CALL)
 
     def _activate(self, entity_id: str) -> Activation:
-        """The activation loads the state at its first call."""
+        """Creates an activation, which loads the state only at its first call."""
         self._require_deployed_class()
         construction = Construction(
             cls=self._cls,
@@ -272,6 +277,7 @@ class Activations:
                 continue  # the entity was deactivated under its call
             hanging = []
             for call, open_call in activation.open_calls.copy().items():
+                # A `kv.resumable` method is expected to run for a long time.
                 if open_call.since_s <= until_s and self._plan.methods.get(call.method) != "resumable":
                     is_suspended = open_call.task is not running_task
                     hanging.append(_HangingCall(is_suspended, open_call.since_s, entity_id, call.method))
@@ -332,7 +338,8 @@ class Activations:
         - An open call has caused the new call, as when Ann calls Bob, and Bob calls Ann back.
 
         A pending `ObjectRef` keeps the entity too, because only this process can get the task's value. That task may
-        call the entity, so meanwhile even a sync entity's calls run here. Their references keep the entity in turn.
+        call the entity, so meanwhile even a sync entity's calls run here. If such a call saves another pending
+        `ObjectRef`, the entity stays for that one too.
 
         `is_forced`: whether `graceful_shutdown_timeout_s` has passed, after which nothing keeps the entity."""
         entity_id = request.entity_id
@@ -350,7 +357,7 @@ class Activations:
                 )
                 return "send" if self._plan.is_async and can_run and may_be_awaited else "wait"
             self._deactivate(entity_id, Cause.MOVED)
-        is_shutting_down = entity_id in self.deactivations
+        is_shutting_down = entity_id in self.deactivations  # its `__ray_shutdown__` has not ended yet
         return "wait" if is_shutting_down else "moved"
 
     def force_moves(self, awaited_ids: Container[str]) -> None:
@@ -391,6 +398,7 @@ _LEFT_ITS_HOST: Final = Exception("the entity has left its host, as after gracef
 
 
 def _has_unfinished_task(activation: Activation) -> bool:
+    """Whether the entity's state holds an `ObjectRef` whose Ray task has given neither a value nor an error yet."""
     return any(reference.outcome is None for reference in activation.unsaved_references())
 
 

@@ -1,4 +1,7 @@
-"""Adapts the recording of a durable actor (monitoring/recording.py) to an entity."""
+"""Adapts the recording of a durable actor (monitoring/recording.py) to an entity.
+
+In a *recorded run*, processes send rows about their calls and events to an actor, the *recorder*, for a later analysis.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,8 @@ class EntityRecording(ActorRecording):
     them. An entity is loaded (activated) far more often. So each load is only one row in the table `calls`."""
 
     def _record_start(self) -> None:
-        """Records no start event and begins no heartbeats. With no waits left, the entity never waits for the
-        recorder."""
-        self._waits_left = 0
+        """Records no start event, and begins no *heartbeats*: the regular reports of a process to the recorder."""
+        self._waits_left = 0  # how many more times the base class may wait for the recorder
 
     def call_began(self, call: CallMeasurement) -> None:
         """Does nothing. An ordinary durable actor reports its unfinished calls with its heartbeats to the recorder, and
@@ -26,5 +28,5 @@ class EntityRecording(ActorRecording):
         """Records the load as a call with the name `ACTIVATION`."""
         activation = CallMeasurement(ACTIVATION, ActorMeter())
         activation.outcome = "returned"
-        activation.seconds[RUN] = took_s
+        activation.seconds[RUN] = took_s  # the whole load counts as the call's running time
         self.call_ended(activation)

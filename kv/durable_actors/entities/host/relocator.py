@@ -4,10 +4,11 @@ For example, a cloud gives 30 s of notice for the node of host 1, and Ray marks 
 mark within a second, and deploys new hosts with its own class and options. Ray starts none of them on a draining node.
 The entities then pass to the new hosts as after `kv.entities(..., replace=True)` (host.py). That is a *relocation*.
 
-Hosts that ask for no resource also relocate if one is *misplaced*: it stays off the nodes of the store's members
+Hosts that ask for no resource also relocate if one is *misplaced*: it runs on a node without a member of the store
 (entities/placement.py), as after a restart.
 
-The thread also ends a replaced host for whose restart Ray finds no node.
+The thread has a second duty. Suppose that a host of an earlier generation dies, and Ray finds no node for its restart.
+After `GRACE_S`, the thread ends that host, so that no call keeps waiting for it.
 
 A relocation is never needed for safety: without it, Ray restarts a host whose node has died. Only host 0 relocates the
 hosts, so that two draining nodes do not start two sets of them.
@@ -51,7 +52,8 @@ class Relocator:
     def __init__(
         self, route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, is_serving: Callable[[], bool]
     ) -> None:
-        """`plan` and `spec`: those of this host's own generation. `is_serving`: whether the stored plan names it."""
+        """`plan` and `spec` (the class and the actor options): those of this host's own generation. `is_serving`:
+        whether the stored plan still names that generation."""
         self._route = route
         self._plan = plan
         self._spec = spec
@@ -59,10 +61,12 @@ class Relocator:
         self._since_s: dict[HostId, float] = {}
         """For each host that was misplaced or restarting at the last survey: since when."""
         self._lock = threading.Lock()
+        """Held during a survey and its relocation, so that `close` can wait for them."""
         self._closed = threading.Event()
 
     def close(self) -> None:
-        """Waits for a relocation under way, which ends its new hosts within a second of a change of the plan."""
+        """Ends `run`, and waits for a relocation under way. If the plan has changed, that relocation gives up within a
+        second, and ends the hosts that it has started."""
         self._closed.set()
         with self._lock:
             pass
@@ -114,6 +118,7 @@ class Relocator:
         return [host for host, node in nodes.items() if node is not None and node not in preferred]
 
     def _relocate(self, until_s: float) -> None:
+        """Deploys new hosts, and gives up at the monotonic time `until_s`. After a failure, the next survey retries."""
         present, version = self._route.read_plan()
         if present is None or present.generation != self._plan.generation:  # this host has just been replaced
             return

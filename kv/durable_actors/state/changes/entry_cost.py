@@ -35,7 +35,8 @@ class EntryCost:
         self._slow_count = 0
 
     def check(self, tables: Sequence[TrackedTable]) -> None:
-        """`tables`: those that a dirty check has just compared."""
+        """Warns if the entries are slow. `tables`: those that a dirty check has just compared. A table's `taken_s` is
+        the CPU time for its entries other than aliases, or 0 if no open call had read an entry before."""
         total_s = sum(table.taken_s for table in tables)
         if total_s <= ENTRIES_SLOW_S:
             self._slow_count = 0
@@ -71,8 +72,8 @@ class AliasCost:
             return
         tables = {alias.table for alias in aliases}
         counts = Counter(alias.table.attribute for alias in aliases)
-        # `total_s` includes entries that are no aliases. Only `comparing_s` was measured for the aliases separately, so
-        # assume that the aliases have the same share of `total_s`.
+        # `total_s` includes entries that are no aliases. The aliases' part is known only of `comparing_s`, as each
+        # table's `aliases_s`. So assume that the aliases have the same share of `total_s`.
         share = sum(table.aliases_s for table in tables) / comparing_s if comparing_s else 0
         self._slow_count = self._slow_count + 1 if share * total_s >= ALIASES_SLOW_S else 0
         slowest = None

@@ -38,11 +38,12 @@ def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[A
         if any(map(_keeps_running, reachable(unsaved, actor))):
             return True
         return any(_keeps_running(obj) or releases_something(obj) for obj in reachable(saved, actor))
-    except HeadUnreachable:
+    except HeadUnreachable:  # without Ray's head node, a child actor cannot be ruled out
         return True
 
 
 def _keeps_running(value: Any) -> bool:
+    """Whether the value is the handle of an actor that ends with this process, an executor, or a running thread."""
     kind = kind_of(value)
     if kind is TypeKind.HANDLE:
         return ray_objects.identify(value).is_owned

@@ -66,11 +66,13 @@ class ResourceAttributes:
         resources = {name: value for name, value in created.items() if name != WHOLE and holds_only_resources(value)}
         self.names: Final = frozenset(resources.keys())
         self.tasks: Final = InitTasks(class_name, resources)
+        """Notes which tasks of `__init__` were cancelled, so that a restart cancels them again
+        (start/installing.py)."""
         self._class_name = class_name
         self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
         """The keys that `__init__` has put into each dict of threads or tasks."""
         self._with_threads: set[str] = set()
-        """The attributes with a thread of `__init__`, other than a timer."""
+        """The attributes with a thread of `__init__`, other than a `threading.Timer`, which can be cancelled."""
         self._with_children: set[str] = set()
         """The attributes with child actors."""
         for name, value in resources.items():
@@ -95,7 +97,9 @@ class ResourceAttributes:
         return name in self.names and (has_no_child_left or holds_only_resources(value))
 
     def leave_out(self, attributes: dict[str, Any]) -> None:
-        """Removes from `attributes` each of `names` that is not to be saved."""
+        """Removes from `attributes` each of `names` that is not to be saved. commit/live.py calls this when it collects
+        the attributes to save. Warns of two changes that a restart would undo: a new key in a dict of threads or
+        tasks, and the removal of a thread of `__init__`."""
         for name in self.names:
             value = attributes.get(name)
             if self.is_unsaved(name, value):

@@ -20,7 +20,11 @@ already, and an item that the container holds twice is one object after a load. 
     diff: (digest, edits of the first column[, edits of the second column])
 
 The digest covers the names of the items' classes, fields and enum members, so that a load notices a renamed one. A
-`Census` says what some items consist of (census.py).
+`Census` counts what some items consist of (census.py). For `[p, p]`, where `p` is the named tuple `Point(1, 2)`, its
+`names` are `{"shop.Point(x,y)": 2}`, its `identities` are `{id(p): 2}`, and its `object_count` of non-scalars is 2.
+
+Each update also estimates the container's *growth* in bytes. The journal's capacity follows the growth, and a full
+store still accepts a commit that does not grow the state.
 
 tracking.py chooses the containers, and calls `compare` and `save` in each dirty check. If `compare` raises
 `NotDiffable`, the container is pickled with its attribute again.
@@ -122,6 +126,7 @@ class TrackedContainer:
         self.path: Final = path
         self._codec = codec
         self._chunks = chunks
+        """Writes and removes the base, which may need several keys."""
         self.journal = DiffJournal(path)
         self._stored_base = b""
         """The pickle of the base, from `read` until the first dirty check."""
@@ -168,6 +173,7 @@ class TrackedContainer:
     def read(self, values: Mapping[str, list[bytes]]) -> None:
         """Keeps the stored base and journal for `load`, and unpickles nothing. `values`: the pieces of the stored
         values, by path. Raises `ValueUnreadable`."""
+        # The journal is stored in numbered keys below the base's path, its *segments*. At least one must exist.
         segment_count = sum(path.startswith(self.path + "/") for path in values)
         segments = [segment_path(self.path, segment) for segment in range(max(segment_count, 1))]
         if not all(path in values for path in (self.path, *segments)):
@@ -179,11 +185,12 @@ class TrackedContainer:
 
     def load(self, find: Finder | None) -> bool:
         """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
-        methods raise."""
+        methods raise. `find`: turns a name in a pickle into its class, instead of a plain import."""
         loaded: list[Any] = []
         outdated = []  # for each pickler, the reasons to write its pickles again, such as a class's new field
         for pickles in self._pickles_by_pickler():
             values: list[Any] = []
+            # `codec.load` fills `values`. It requires a way to find tables, although immutable items hold none.
             outdated.append(self._codec.load(b"".join(pickles), len(pickles), values, lambda _: Table(), find=find))
             loaded += values
         base, *diffs = loaded
@@ -221,6 +228,7 @@ class TrackedContainer:
         """Returns what has to be written for the live container. The items of the last dirty check stay the basis of
         comparisons until `save`, because this dirty check may still fail. Raises `NotDiffable`, `Unsaveable`, and
         `RuntimeError` if a thread resizes the container meanwhile."""
+        # A diff can express neither a new shape nor a change inside an item.
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
         if self._unchanged_count and self._is_unchanged():  # tried only if the last dirty check found no change either
@@ -260,6 +268,7 @@ class TrackedContainer:
         names = self._names + added.names - removed.names
         growth_bytes = added.size_bytes() - removed.size_bytes()
         # If this dirty check fails, the pickler must not be used again: it would refer to items that were never stored.
+        # So take the pickler away now. `save` puts it back.
         earlier = self._open_dump
         self._open_dump = None
         if earlier is None:
@@ -270,7 +279,7 @@ class TrackedContainer:
             self._codec.encode(new)  # checks that the items can be loaded; a diff cannot be loaded on its own
         dump = self._codec.dump([(_digest(names), *edits)], after=earlier)
         diff = b"".join(dump.pickles.pop())
-        growth_bytes = min(growth_bytes, len(diff))
+        growth_bytes = min(growth_bytes, len(diff))  # the census only estimates, and the diff has all that is new
         if not self.journal.has_space(diff, growth_bytes):
             return self._compaction(columns, growth_bytes)
         return ContainerUpdate(
@@ -306,7 +315,7 @@ class TrackedContainer:
         census = take_census(columns)
         base = _digest(census.names), _shape_of(self.live), columns
         dump = self._codec.dump([base])
-        self._codec.require_loadable(dump, [base], has_table_entries=True)
+        self._codec.require_loadable(dump, [base], has_table_entries=True)  # a trial load, where one is needed
         pieces = dump.pickles.pop()
         if growth_bytes is None:
             base_bytes = size_of(pieces)
@@ -321,7 +330,7 @@ class TrackedContainer:
     # -- saving -------------------------------------------------------------------------------------------------------
 
     def save(self, update: ContainerUpdate, changes: Changes) -> None:
-        """Keeps the update's items for the next dirty check, and adds what has to be written."""
+        """Keeps the update's items for the next dirty check, and adds what has to be written to `changes`."""
         self.dirty_check_count += 1
         self._count_unchanged(has_changed=update.columns is not self._columns)
         self._columns = update.columns
