@@ -34,7 +34,8 @@ def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: di
         return run(_run_alone(live, Blocking(), method, args, kwargs)).unwrap()
     if live.scheduler.holds_mutex():
         return method.function(live.actor, *args, **kwargs)
-    # The method runs in a thread or as a callback of the event loop, and so without the mutex (commit/live.py).
+    # The method runs in a thread or as a callback of the event loop, and so without the mutex. `unscheduled` makes
+    # its call an author in every dirty check that the method overlaps (commit/live.py).
     with live.unscheduled():
         return method.function(live.actor, *args, **kwargs)
 
@@ -48,6 +49,7 @@ async def run_async(live: LiveObject, method: Method, args: tuple[Any, ...], kwa
     if live.scheduler.holds_mutex():
         return await method.function(live.actor, *args, **kwargs)
     # The scheduler does not drive the awaiting task, so the method has to take the mutex for each of its steps.
+    # `scoped` keeps the present call, and makes the scheduler drive the tasks that the method starts.
     with live.scheduler.scoped(live.scheduler.scope):
         return await live.scheduler.run_task(method.function(live.actor, *args, **kwargs))
 
@@ -75,6 +77,7 @@ def _counting_open_block(call: ActorCall) -> Iterator[None]:
 
 
 async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BodyEnding:
+    """Runs the user's function. Returns its result or exception, which `unwrap` later returns or raises."""
     try:
         result = method.function(live.actor, *args, **kwargs)
         if method.is_async:

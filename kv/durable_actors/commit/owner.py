@@ -134,6 +134,7 @@ class CurrentInstance:
         during a read of the store."""
         self.head_reader: Final = HeadReader(self.store, key)
         self._timing = timing_of(self.store, key)
+        """The clock, the length of a read lease, and how long a successor waits for one. Entities have no leases."""
         self._lease_s = self._timing.lease_s if settings.consistency == "lease" else 0
         self._lease_end_s = 0.0
         """When this instance's lease ends, by the clock of `_timing`."""
@@ -153,7 +154,7 @@ class CurrentInstance:
         write. Only a warning depends on this (calls/lifecycle.py)."""
         self.has_unsaved_answers: Callable[[], object] = _has_no_unsaved_answers
         """Returns a true value if giving up in an outage would lose calls that have been answered, as with
-        write-behind."""
+        write-behind, which replaces this function."""
         self.may_lack_records = False
         """Whether a deletion or a copy may have replaced the state since this actor first loaded it. The records of the
         actor's earlier calls are then gone, so a retry without a record may have run before (calls/instance.py)."""
@@ -283,7 +284,7 @@ class CurrentInstance:
                 may_overdraw=manifest is not None,
                 if_empty=if_empty,
             )
-            self.connection.making_space(commit)
+            self.connection.making_space(commit)  # in a full store, a host deletes old results and tries again
         except OperationError as failure:
             if failure.outcome == "unknown":
                 # Note the manifest's version, as in the example of `note_attempt`. If there is no manifest and the head
@@ -328,7 +329,8 @@ class CurrentInstance:
         may_overdraw: bool = False,
         if_empty: Sequence[str] = (),
     ) -> None:
-        """Commits if the keys have these `versions`, and no key is under `if_empty`. Otherwise raises `HeadChanged`."""
+        """Commits if the keys have these `versions`, and no key is under `if_empty`. Otherwise raises `HeadChanged`.
+        `head`: the head's new value. A success renews the read lease, counted from before the request."""
         commit = EncodedCommit.of(self.store, versions, {self.keys.head: head, **changes})
         began_s = self._timing.now_s()
         committed = commit.send(self.store, may_overdraw=may_overdraw, if_empty=if_empty)

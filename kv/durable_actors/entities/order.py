@@ -160,6 +160,7 @@ class OpenCalls:
             )
 
     def add(self, line_key: Hashable, reference: CallReference) -> None:
+        """Notes a call that has just been sent, so that the line's later calls can wait for it."""
         if len(self._lines) >= self._sweep_at_count or time.monotonic() >= self._sweep_at_s:
             self._sweep()
         self._lines.setdefault(line_key, _Line()).recent.append(reference)

@@ -56,7 +56,7 @@ class ActorMonitor:
         self._class_name = class_name
         self._is_on = process.has_own_process and not stand_ins.is_replaced(settings.store)
         self._live: LiveObject | None = None
-        if self._is_on and are_served():
+        if self._is_on and are_served():  # Ray serves metrics only if `prometheus_client` is installed
             metrics = ActorMetrics(settings.store, class_name)
             meter.observers.append(metrics)
             _in_thread("metrics", lambda: self._export_metrics(metrics))

@@ -14,6 +14,7 @@ The *head* names the one process which may write the state. `Loader.load` takes 
 4. Read all keys, and complete or remove what an interrupted commit has left (`_read`).
 
 Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
+start/starting.py calls the `Loader` after `__init__`, and unpickles the result.
 
 An entity is loaded far more often, so its first load begins by reading all its keys at one moment, and then tries a
 shorter way. If that fails, the entity takes the four steps.
@@ -94,18 +95,21 @@ class Loader:
     """Loads the state for one class. Its calls block."""
 
     current: CurrentInstance
+    """Makes every write of this process, each with a condition on the head (commit/owner.py)."""
     settings: DurableSettings
     succession: StateSuccession
+    """The rules for who may take a state over, which differ between Ray actors and entities (succession.py)."""
     class_name: str
 
     def admit(self) -> _Admission:
-        """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
-        and the store's errors."""
+        """Step 1. Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`,
+        `DurableActorError`, and the store's errors."""
         head, found = self.current.head_reader.read(self.settings.timeout_s)
         return self._admit(head, found)
 
     def _admit(self, head: Versioned[Any] | None, found: Versioned[Any] | None) -> _Admission:
         """`head` and `found`: the head key and the manifest key, as read at one moment; None: the key is missing."""
+        # Raises if a later instance has replaced this one. Returns None if this instance has never held the head.
         head_version = self.current.require_latest(head)
         manifest = None if found is None else ActorManifest.decode(found.value)
         if head_version is None and not self.succession.belongs_to_an_actor:
@@ -113,15 +117,17 @@ class Loader:
             # (entities/host/expiring_calls.py). That time is read here, so `take` must fail if another commit follows.
             head_version = 0 if head is None else head.version
         owner = None if head is None else ActorHead.decode(head)
-        if owner is None or manifest is None:
+        if owner is None or manifest is None:  # no earlier times to keep
             committed_s = changed_s = time_of_day_s(self.current.store)
         else:
             committed_s = owner.committed_s
             changed_s = owner.changed_s
+        # Raises if, for example, the state is another job's, or the manifest lists this Ray actor as replaced.
         predecessor = self.succession.admit(self.current, owner, manifest)
         is_replaced = manifest is None or (head is not None and is_from_outside(head))
         admission = _Admission(found, manifest, head_version, predecessor, committed_s, changed_s, is_replaced)
         if manifest is not None:
+            # Check the class's name and version. `is_in_use` only chooses the advice in the error.
             is_in_use = partial(self.succession.is_running, predecessor)
             self._check_and_record_attempt(
                 admission,
@@ -153,7 +159,7 @@ class Loader:
                 state = self._read(self._take(admission))
                 self.current.compare()  # `_read` scans page by page, so a successor's write could have mixed two states
                 return state
-            except (HeadChanged, GenerationChanged):
+            except (HeadChanged, GenerationChanged):  # another writer came between, or a restore interrupted a scan
                 continue
 
     def take_if_empty(self) -> StoredState | None:
@@ -161,7 +167,8 @@ class Loader:
         read of `load`. Returns the empty state, or None if a key exists and `load` is needed.
 
         This write must not create the state too. Suppose that the write is delayed, and its host dies. Another host
-        creates the entity, and the user deletes the entity. The condition is now true again, so the write applies."""
+        creates the entity, and the user deletes the entity. The condition is now true again, so the write applies.
+        If the write held the state, it would bring the deleted entity back."""
         keys = self.current.keys
         admission = self._admit(head=None, found=None)
         try:
@@ -198,7 +205,7 @@ class Loader:
         return state
 
     def _try_state(self, admission: _Admission, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> None:
-        """Step 2."""
+        """Step 2. Runs `trial` on the stored attributes, if another Ray actor or class version has written them."""
         old = admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
             state = read_subtree(self.current.store, self.current.keys, old)
@@ -219,6 +226,7 @@ class Loader:
             cluster=self.succession.cluster,
             deployment=self.succession.deployment,
         )
+        # A Ray actor adds its predecessor to the field `replaced`, and sets `job`. An entity changes nothing.
         manifest = self.succession.taken_over(manifest, admission.predecessor)
         # Change only these two fields of the stored manifest. Its version and format stay until the start has
         # succeeded, so that the earlier class can still load the state if the start fails.
@@ -237,7 +245,7 @@ class Loader:
         )
 
     def _read(self, state: StoredState) -> StoredState:
-        """Reads the current subtrees. Completes a staged change, and removes what an interrupted one has left."""
+        """Step 4. Reads the subtrees. Completes a staged change, and removes what an interrupted one has left."""
         keys = self.current.keys
         stored = dict(self.current.store.scan_iter(keys.data, limit=KEYS_AT_ONCE))
         for step in StagingArea(keys, state.manifest.attributes_subtree).remaining_batches(stored):
@@ -268,6 +276,6 @@ class Loader:
                 notes = ActorNotes.of_actor(self.current.actor_id, value)  # empty if another Ray actor has written them
                 if not notes.unsaved and not notes.warnings:
                     leftovers.append(key)
-            else:
+            else:  # such as a subtree of a deleted state, or of an unfinished copy
                 leftovers.append(key)
         return leftovers

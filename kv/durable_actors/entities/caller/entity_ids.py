@@ -19,6 +19,7 @@ def is_valid_id(text: object) -> bool:
 
 
 def checked_id(entity_id: str) -> str:
+    """Returns the id as a plain str, even if it was a NumPy string. Raises `InvalidArgument`."""
     entity_id = plain(entity_id)
     if not is_valid_id(entity_id):
         raise InvalidArgument(

@@ -6,7 +6,8 @@ actor. call_hooks.py and entity_object.py have the differences. An activation is
 
     activating      `__init__` runs, or the state loads: at the first call, and again after an undone commit
     active          calls run on the object
-    deactivating    the activation has a `Cause` to end. It commits nothing new, and builds no further object
+    deactivating    the activation has a `Cause` to end, such as idleness, a move to another host or a deletion.
+                    It commits nothing new, and builds no further object
 
 `Activation.deactivate` is the only way out, whatever the cause. Each call that is still open then raises `Deactivated`,
 and the host tries that call again, or fails it (host.py). deactivation.py ends the user's object.
@@ -90,6 +91,7 @@ class _ObjectFactory:
     def create(
         self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
     ) -> EntityObject:
+        """The instance calls this before each run of `__init__`. Raises `Deactivated`."""
         with self._lock:
             if self._context.cause is not None:
                 raise Deactivated(self._context.cause)
@@ -114,11 +116,16 @@ class _ObjectFactory:
 
 
 class Activation:
-    """Runs the calls and messages of one entity. Only the host's event loop changes its attributes."""
+    """Runs the calls and messages of one entity. Only the host's event loop changes its attributes.
+
+    The host's `Activations` (activations.py) keeps this object. It maintains `used_s` and `open_calls`, and takes
+    `mutex` around each call of a sync class."""
 
     def __init__(
         self, entity_id: str, construction: Construction, shared: SharedServices, deactivations: Deactivations
     ) -> None:
+        """`construction`: the class and the arguments of its `__init__`. `shared`: what all entities of the host share,
+        such as threads and the store's client. `deactivations`: runs the `__ray_shutdown__` of discarded objects."""
         self.used_s = 0.0
         """When the last call has ended, or `Activations.evict` has found the entity busy, by the host's clock."""
         self.open_calls: Final[dict[EntityCall, OpenCall]] = {}
@@ -132,7 +139,10 @@ class Activation:
         self._context = EntityContext()
         """Its `cause` is None until the activation has to end."""
         self._succession = EntitySuccession(self._context, shared)
+        """Keeps a load from bringing a deleted entity back."""
         self._factory = _ObjectFactory(entity_id, self._context, deactivations)
+        # Make the instance build `EntityObject`s, and wait before each `__init__` until the entity's previous object
+        # has ended its `__ray_shutdown__`.
         dependencies = replace(
             shared.dependencies(
                 self._context, self._succession, self._succession.before_start_commit, construction, entity_id
@@ -188,10 +198,12 @@ class Activation:
         return self._instance.stream(waiter, method, args, kwargs, self._hooks_for(call))
 
     async def deliver(self, call: EntityCall, message: DueMessage) -> DeliveryOutcome:
-        """Applies a message (messages/delivery.py). Raises `Deactivated` and `DeletionPending`."""
+        """Applies a message (messages/delivery.py). Raises `Deactivated`, or `DeletionPending` if the entity is
+        deleting itself."""
         hooks = self._hooks_for(call)
         if self._instance.is_async:
             return await deliver(self._instance, Suspending(), message, hooks=hooks)
+        # `has_queue`: whether other calls wait behind this message, for the warning that a message blocks them.
         open_calls = self.open_calls  # the object keeps `has_queue`, so `self` in there would be a reference cycle
         steps = deliver(self._instance, Parking(), message, has_queue=lambda: len(open_calls) > 1, hooks=hooks)
         return await self.run_in_thread(steps)
@@ -205,19 +217,24 @@ class Activation:
         A cancellation cannot stop a thread. So it is raised only when the coroutine has ended or is abandoned, and the
         call keeps the `mutex` until then.
 
-        With a `Parking` waiter, the coroutine gives its thread back while it waits for its last commit, and the loop
-        below takes a second pass. `may_end_on_loop`: whether nothing blocks once that commit has succeeded, so that
-        the second pass needs no thread."""
+        With a `Parking` waiter, the coroutine *parks* while it waits for its last commit: it suspends, and gives its
+        thread back. So a typical call takes two passes of the loop below:
+
+        1. A thread runs the method, queues the checkpoint, and parks. The commit's outcome resolves `woken`.
+        2. The rest of the coroutine runs. After a failed commit that needs a thread, because the method may run again.
+
+        `may_end_on_loop`: nothing blocks after a successful commit, so pass 2 can then run on the event loop."""
         job = ThreadJob(steps)
         self._jobs.add(job)
         try:
             while not job.has_ended:
                 if may_end_on_loop and job.is_committed:
-                    job.step()
+                    job.step()  # continues the coroutine here, on the event loop
                     continue
                 woken = job.begin(self._method_pool)
                 if not self._has_abandoned_jobs:
                     await job.wait(woken)
+                # `deactivate` has abandoned the thread, before or during the wait. One of the next two calls raises.
                 if self._has_abandoned_jobs and not job.has_ended:
                     job.raise_if_cancelled()
                     self.raise_if_deactivating()

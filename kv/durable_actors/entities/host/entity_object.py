@@ -1,4 +1,6 @@
-"""Adds to a `LiveObject` (commit/live.py) what only an entity's object does: above all, it can delete its own state.
+"""Adds to a `LiveObject` (commit/live.py) what only an entity's object does: a shutdown hook, and self-deletion.
+
+The object's `__ray_shutdown__` runs whenever the object is discarded (`discard`). The rest of the file is the deletion.
 
 Suppose that the last member leaves a room, and `leave` calls `rooms.delete(self.name)`. Nothing is written yet. The
 call is noted as a *deleter*, and the checkpoint at its end deletes the state (entities/deletion.py). The object is then
@@ -13,8 +15,6 @@ changes the room. So no such change counts as a success:
     a call only reads            it answers
 
 No call waits for the deletion, because the deleter may be waiting for that call.
-
-The file's other duty is to have the object's `__ray_shutdown__` run whenever the object is discarded (`discard`).
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ class EntityObject(LiveObject):
         self._deactivations = deactivations
         self._discard_lock = threading.RLock()
         self._discarded = Latch()
+        """Opens when the object is discarded. A `Latch` is a one-time event for threads and coroutines alike."""
         self._ended = Latch()
         """Opens when the object is discarded, and its `__ray_shutdown__` has ended or timed out."""
         self._deleters: set[ActorCall] = set()
@@ -82,6 +83,7 @@ class EntityObject(LiveObject):
         """Discards the object, and has its `__ray_shutdown__` run (deactivation.py). Any thread may call this."""
         with self._discard_lock:
             if not self.is_discarded:
+                # `begin` calls the base class's `discard` now, and has the hook follow.
                 self._deactivations.begin(self._entity_id, self, self._ended, super().discard)
                 self._discarded.open()
 
@@ -100,14 +102,18 @@ class EntityObject(LiveObject):
 
     def delete_at_end_of_call(self, *, if_unchanged: bool) -> bool:
         """Makes the last commit of the running call delete the entity. Returns False, and does nothing, if
-        `if_unchanged` is set and that call has made a change."""
-        with run(nested.begin_hold(self, Blocking(), "delete")):
-            if self.constructor.is_open:
+        `if_unchanged` is set and that call has made a change.
+
+        A collection's `delete` calls this if the entity names itself (entities/caller/handles.py). It sets
+        `if_unchanged` for `unchanged_s=`, which asks to delete only an entity without recent changes."""
+        with run(nested.begin_hold(self, Blocking(), "delete")):  # takes the mutex, unless this code has it
+            if self.constructor.is_open:  # `__init__` or the load is still running
                 raise InvalidArgument("an entity cannot delete itself while it loads: delete it in a method or a timer")
             call = self.scheduler.call
+            # A change may show in a new dirty check, wait for the next checkpoint (`unsent`), or be in an earlier one.
             if if_unchanged and (nested.has_changed(self) or self.unsent.changes or call.has_changed):
                 return False
-            self._note_own_change()
+            self._note_own_change()  # makes the call an author, which gets a record and waits for its commit
             self._deleters.add(call)
         return True
 
@@ -125,7 +131,7 @@ class EntityObject(LiveObject):
         # Suppose that Bob repeats his interrupted `join`. He is in the set of members by now, so the second call
         # changes nothing, and yet its success would be erased. So a method stays interrupted.
         if call.name not in self._interrupted_methods:
-            self.find_changes(call)
+            self.find_changes(call)  # a dirty check, which updates `call.has_changed`
             has_changed_in_earlier_run = call.is_resumable and call.has_committed_part
             if not (call.has_changed or has_changed_in_earlier_run):
                 return None
@@ -137,10 +143,11 @@ class EntityObject(LiveObject):
         )
 
     def before_step(self, call: ActorCall) -> None:
+        """The scheduler calls this under the mutex, before each step of a call or of background work."""
         # Suppose that the deleter is *background work*: code outside any call, such as a task that a method has left
         # running. Such work has no last commit. So its deletion is queued now, before a call can make a change.
         if self._deleters and self.scheduler.background in self._deleters and not call.is_background:
-            deletion = ActorCall("the deletion")
+            deletion = ActorCall("the deletion")  # stands in for the call that would wait for this checkpoint
             self.find_changes(deletion)
             self.checkpoint(deletion)
         super().before_step(call)
@@ -153,6 +160,7 @@ class EntityObject(LiveObject):
         return super().checkpoint(waiting, skips_owner_check=skips_owner_check)
 
     def _queue_deletion(self, waiting: ActorCall) -> StateCheckpoint:
+        """Queues the checkpoint that deletes the state, and discards the object by closing its committer."""
         self._deleters.clear()
         self.unsent.delete_state = self._delete_state
         checkpoint = super().checkpoint(waiting)
@@ -161,7 +169,8 @@ class EntityObject(LiveObject):
         return checkpoint
 
     def _delete_state(self, outgoing: list[Outgoing], endings: Mapping[str, RecordedEnding]) -> None:
-        """The committer calls this in place of the checkpoint's usual write."""
+        """The committer calls this in place of the checkpoint's usual write, with the checkpoint's outgoing writes and
+        records."""
         delete_from_within(self.current, outgoing, endings)
-        self._context.end(Cause.DELETED)
-        self.timers.close()
+        self._context.end(Cause.DELETED)  # the host then deactivates the entity
+        self.timers.close()  # the runtime's own delayed jobs, such as saving background work; not those of `kv.send`

@@ -72,7 +72,8 @@ the entries that background work has taken last, up to this many. A call's entri
 background work may never end, hence this limit."""
 _ABSENT: Final = object()
 _IsTolerated: TypeAlias = bool
-"""An alias's `UsedEntry.is_tolerated` (aliases.py)."""
+"""Whether an alias shares an object in a way that is normally an error, but was accepted, as after a migration. The
+next dirty check then accepts that sharing too (aliases.py)."""
 
 
 @dataclass(slots=True)
@@ -119,6 +120,7 @@ class TrackedTable:
 
         # What is saved.
         self._store_keys = EntryKeys(number, chunks)
+        """Turns each numbered entry into writes of the store's keys (pages.py)."""
         self._saved: dict[Any, _SavedEntry] = {}
         """The entries as of the last dirty check, by their keys in the table."""
         self._next_number = 0
@@ -140,6 +142,7 @@ class TrackedTable:
 
         # Only for a `kv.List`.
         self._items = ListItems(codec)
+        """Knows which items share a mutable part, such as two steps of a replay buffer with one array (items.py)."""
         self._items_to_compare: dict[Any, None] | None = None
         """For a list, from `compare` to `watch`: the keys of the items that `_compare_items` compares one by one. None
         at any other time, and for a `kv.Table`."""
@@ -153,6 +156,7 @@ class TrackedTable:
 
         # Only for warnings.
         self._loss_check = LossCheck()
+        """Decides when to check that the entries come back unchanged from their pickles (state/warnings/losses.py)."""
         self.aliases_s = 0.0
         """The CPU time that the last `compare` has spent on the aliases, for the warning of `AliasCost`."""
         self.taken_s = 0.0
@@ -163,6 +167,7 @@ class TrackedTable:
 
     @property
     def is_list(self) -> bool:
+        """Whether this table holds the items of a `kv.List`. Each item's key is a number, listed in `_order`."""
         return self.table._order is not None
 
     def load(self, values: Mapping[str, Pieces]) -> None:
@@ -186,7 +191,7 @@ class TrackedTable:
                 self.attribute,
             )
         self.table._entries[key] = value
-        self.aliases[key] = False
+        self.aliases[key] = False  # an ordinary alias, with no tolerated sharing
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
@@ -224,6 +229,7 @@ class TrackedTable:
         else:
             new = self._take_new_uses()
         self._items_to_compare = None
+        # Merge instead of replacing: `_uses` may still hold keys, as after a dirty check that has raised.
         if new is not None:
             for key in new.removed:
                 self._uses.touched.pop(key, None)
@@ -296,6 +302,7 @@ class TrackedTable:
         self._items_to_compare = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
         comparison = self._compare_each()
 
+        # Step 3. An item also counts as changed if it shares other parts than before, which its pickle need not show.
         changed = self._items.with_changed_sharing(comparison.held_parts).union(comparison.changed)
         sharers = self._items.sharers(changed).difference(self._items_to_compare, self._uses.removed)
         if not sharers:
@@ -315,6 +322,7 @@ class TrackedTable:
                 comparison.held_parts[key] = self._items.count_references(value)
         met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self._timed_values():
+            # A key that was deleted and assigned again is a new entry, because it has moved to the table's end.
             saved = None if key in self._uses.removed else self._saved.get(key)
             old = None if saved is None else saved.pieces
             met_before = len(met)
@@ -340,6 +348,7 @@ class TrackedTable:
         """Adds the changes for the result of `compare`, and for the removed entries. Returns by how many bytes the
         table has grown."""
         growth_bytes = self._apply_removals(changes)
+        # For a list: an item also counts as held if something other than the list's items refers to one of its parts.
         for key, counts in comparison.held_parts.items():
             self._items.update(key, counts)
         comparison.held.update(filter(self._items.is_held, comparison.held_parts))
@@ -358,7 +367,7 @@ class TrackedTable:
                 self._store_keys.remove(saved.number, changes)
                 growth_bytes -= saved.size_bytes
             self._keep_references(key, [])
-            self._items.update(key, {})
+            self._items.update(key, {})  # a removed item shares no part any more
         self._uses.removed.clear()
         return growth_bytes
 
@@ -383,6 +392,7 @@ class TrackedTable:
         return growth_bytes
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
+        """Replaces the `ObjectRef`s that are noted for this entry. An empty list forgets them."""
         self._references.pop(key, None)
         self._pending_references.pop(key, None)
         if references:

@@ -17,7 +17,9 @@ keys without the object's prefix:
     t/0/0, t/0/1, ...          the entries of `jobs`, which is table 0 (entries.py)
     d/0, d/0/0, ...            the set `seen`, and its diffs (diffs/)
 
-In memory, a pickle is a list of byte strings, its *pieces* (pieces.py).
+In memory, a pickle is a list of byte strings, its *pieces* (pieces.py). The *codec* does the pickling
+(state/objects/pickling.py). One pass over the attributes gives a `Dump`: each attribute's pickle, the classes in the
+pickles, and the pickler with its memo.
 
 `dirty_check` has four steps. If one of the first three raises, the bytes of the last dirty check stay as they were.
 
@@ -117,6 +119,7 @@ class ChangeTracker:
         self._class_name = class_name
         self._codec = codec
         self._chunks = ChunkedValues()
+        """Turns a pickle into writes of keys, with several chunks for a large pickle, and joins stored chunks again."""
         values = self._chunks.read(stored)
 
         # The attributes as of the last dirty check.
@@ -130,6 +133,8 @@ class ChangeTracker:
         self._pickles = {name: values[ATTRIBUTES + name] for name in order}
         """The pieces of each attribute's pickle, in the order of the pickles."""
         self._containers = TrackedContainers(codec, self._chunks, values, container_attributes)
+        """The large containers that are saved as diffs. They are put into the memo beforehand (`initial_memo`), so
+        pickle takes them as already written, and writes only a reference to each."""
         self._is_restart = bool(values)
         """True from reading a stored state until the first dirty check has succeeded."""
         self._simple_values: list[Any] | None = None
@@ -176,6 +181,7 @@ class ChangeTracker:
     # -- loading ------------------------------------------------------------------------------------------------------
 
     def _load_tables(self, values: Mapping[str, Pieces]) -> None:
+        """Fills the tables from the paths `t/<table>/<entry>`, without unpickling any entry."""
         stored = defaultdict[int, dict[str, Pieces]](dict)
         for path, data in values.items():
             if path.startswith(TABLES):
@@ -270,7 +276,7 @@ class ChangeTracker:
         will not be committed, because a start only checks or copies the attributes (start/installing.py)."""
         self.growth_bytes = 0
         numbers = self._replaced_numbers(attributes)
-        if numbers is not None:
+        if numbers is not None:  # try the shortcut, even if the list is empty
             compared = _compare_entries(self._tables)
             # The shortcut does not search for shared objects, so it is ruled out if two entries share a part. It is
             # also ruled out if an entry holds a table, because an attribute may hold that same table.
@@ -292,7 +298,7 @@ class ChangeTracker:
         comparing_s = time.thread_time() - began_s
 
         # Step 3: find and pickle the aliases.
-        repeated = repeated_parts(compared)
+        repeated = repeated_parts(compared)  # the ids of the mutable objects that several entries share
         aliases = find_aliases(attributes, dump, tables, repeated, self._codec, is_restart=self._is_restart)
         if aliases:
             pickles[ALIASES] = self._pickle_aliases(aliases, dump, tables)
@@ -302,14 +308,16 @@ class ChangeTracker:
         changes: Changes = {}
         self._save_attributes(pickles, list(attributes), changes)
         warn_of_secrets(self._class_name, attributes, dump.classes)
+        # Now and then, warn of a *loss*: a value that would come back changed, because its pickle leaves something out.
         # The pickle of built-in data loses nothing, and a value that was just loaded has already lost what it would.
         may_lose = bool(dump.classes) and not self._is_restart
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+            # Smallest first, because the check stops at a limit of bytes.
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         if self._is_restart or self._tables.keys() != tables.keys():
             self._warn_of_replaced_tables(attributes, tables)
-        for table_id in self._tables.keys() - tables.keys():
+        for table_id in self._tables.keys() - tables.keys():  # no attribute holds these tables any more
             self.growth_bytes += self._tables[table_id].remove(changes)
         self._tables = tables
         self._is_restart = False
@@ -323,6 +331,7 @@ class ChangeTracker:
         )
         self._simple_values = list(attributes.values()) if is_simple else None
         self._save_entries(compared, authors, changes)
+        # Code can change an alias without using its table, so tell the tables to compare their aliases next time.
         for tracked, _ in compared:
             tracked.aliases.clear()
         for alias in aliases:
@@ -339,10 +348,10 @@ class ChangeTracker:
             return None if tracked is None else tracked.number
 
         rows = [(alias.table.number, alias.table.key_text(alias.key), alias.value) for alias in aliases]
-        # A forced alias may be in no attribute, and so new to the pickler. Suppose that it holds two
-        # array views that overlap. To keep them overlapping, the codec needs two passes: the first finds the memory
-        # that they share (`covers`, state/objects/views.py). A continued pickler cannot start again, so a separate dump
-        # serves as the first pass.
+        # A *forced* alias is an entry that is pickled here only to preserve what it shares, as with an item of a list.
+        # It may be in no attribute, and so new to the pickler. Suppose that it holds two array views that overlap. To
+        # keep them overlapping, the codec needs two passes: the first finds the memory that they share (`covers`,
+        # state/objects/views.py). A continued pickler cannot start again, so a separate dump serves as the first pass.
         unwritten = [alias.value for alias in aliases if alias.is_forced_alias]
         covers = None
         if unwritten:
@@ -368,7 +377,13 @@ class ChangeTracker:
 
         - The search has found a large container, which from now on is saved as diffs, outside the pickles.
         - The pickles were not in the order of their sizes. The next pass uses the sorted order.
-        - A container can no longer be saved as diffs, and has to return into its attribute's pickle."""
+        - A container can no longer be saved as diffs, and has to return into its attribute's pickle.
+
+        For example, `self.seen` has grown large. Pass 1 pickles the set whole, and the search chooses the set. In pass
+        2 its pickle is only a reference, and so is no longer the largest. Pass 3 has the new order, and is the last.
+
+        The loop ends, because the search runs at most once, and the order changes at most once unless a container
+        returns."""
         # CPU time needs a system call, so it is measured only after a dirty check that was slow by the wall clock.
         clock = time.thread_time if self._slow_count else time.perf_counter
         began_s = clock()
@@ -516,7 +531,7 @@ class ChangeTracker:
             old = self._pickles.get(name)
             if pieces == old:
                 pickles[name] = old  # the chunks keep these pieces in memory anyway
-            elif not same_bytes(pieces, old):
+            elif not same_bytes(pieces, old):  # a loaded pickle may have equal bytes, cut into other pieces
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
                 self.growth_bytes += size_of(pieces) - size_of(old or [])
         for name in self._pickles.keys() - pickles.keys():
@@ -536,6 +551,7 @@ class ChangeTracker:
         self.names = names
 
     def _save_entries(self, compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
+        """Adds the writes of the compared tables, and lets each table choose the entries for the next dirty check."""
         for tracked, comparison in compared:
             self.growth_bytes += tracked.apply(comparison, changes)
             tracked.watch(comparison.held, authors)
@@ -543,6 +559,7 @@ class ChangeTracker:
             self._entry_cost.check([tracked for tracked, _ in compared])
 
     def _warn_if_slow(self, seconds: float) -> None:
+        """Warns once, after `SLOW_COUNT` slow dirty checks in a row. `seconds`: this one's time for the attributes."""
         if self._slow_count >= SLOW_COUNT or not self._pickles:
             return
         self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0

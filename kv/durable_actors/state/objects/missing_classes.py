@@ -60,6 +60,7 @@ def _holds_absent(value: Any) -> bool:
 
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
+    """Returns the class or function that a pickle names, or a stand-in if `find` cannot import it."""
     try:
         found = find(module, name)
     except (ImportError, AttributeError):
@@ -78,6 +79,7 @@ def _unless_absent(build: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _import_nothing(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
+    """Returns a stand-in for all that a pickle names, except for the functions that load tables and lists."""
     try:
         return find_only_tables(module, name, find)
     except PickleForbidden:

@@ -65,10 +65,10 @@ def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
         if loss.cause is None:
             # No class on the path has its own pickle methods, so nothing was lost: a thread has changed the live value.
             continue
-        if loss.cause in module_globals.WARNINGS:
+        if loss.cause in module_globals.WARNINGS:  # a copied global, whose class is the `cause`
             attribute = loss.path.partition("[")[0]  # without an entry's key
             warn_once(module_globals.WARNINGS[loss.cause], attribute, loss.how)
-        elif loss.path.endswith(".grad_fn"):
+        elif loss.path.endswith(".grad_fn"):  # a PyTorch tensor
             warn_once(
                 "a restart of %s would lose the autograd graph of %s: keep the tensor's detach() there, and run the "
                 "forward pass in the call that runs backward()",
