@@ -47,7 +47,7 @@ class DurableSettings:
     def __post_init__(self) -> None:
         if not isinstance(self.store, str):
             raise ConfigError(f'store= is a {type(self.store).__name__}: give the store\'s name, as in store="jobs"')
-        check_group(self.store)
+        check_group(self.store)  # a store's name must be valid as the name of a Raft group
         check_timeout(self.timeout_s)
         if self.key == "" or not (isinstance(self.key, str | None) or callable(self.key)):
             raise ConfigError(

@@ -8,7 +8,7 @@ Every call runs as one coroutine (instance.py). But if the user's method is a ge
     `next(stream)`       gets a *reply* from `emit`, and ends the call    `StopIteration`
 
 The reply is the value that the consumer sends, here None, or the exception that it throws in. A `BodyEnding` holds
-either, as it holds the result or the exception of a method.
+either, as it holds the result or the exception of a method. Its `unwrap` returns the value or raises the exception.
 
 Context variables say to which call the running code belongs (scheduling/scheduler.py). So the coroutine runs in a
 context of its own. Otherwise the consumer's code between two items would count as part of the call.
@@ -29,6 +29,8 @@ from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 
 
 class _Emitted(NamedTuple):
+    """Marks an item for the consumer, so that it differs from a future that the coroutine awaits."""
+
     item: Any
 
 

@@ -30,8 +30,10 @@ OWNER_CHECK_EVERY_S: Final = 1.0
 
 
 class StreamBody:
-    """Runs the user's generator, sync or async. The call holds the actor's mutex when `run` begins and when `run`
-    ends."""
+    """Runs the user's generator, sync or async. The call holds the actor's mutex when `run` begins and when `run` ends.
+
+    A `BodyEnding` holds a value or an exception: the generator's result, or the consumer's *reply* to an item. Its
+    `pass_to` sends the value into the generator, or throws the exception in. A plain `next` replies None."""
 
     def __init__(self, live: LiveObject, waiter: CallWaiter, call: ActorCall, generator: Any) -> None:
         assert call.method is not None
@@ -42,12 +44,14 @@ class StreamBody:
         self._generator = generator
         self._method = call.method
         self._progress = call.stream
+        """Whether the call has sent an item, and whether it has a partial record, which its end has to replace."""
         self._next_owner_check_s = 0.0
         """From this time on, by the monotonic clock, the next item checks that this process still owns the state."""
 
     async def run(self) -> BodyEnding:
         """Delivers all items, and returns the generator's result. If the consumer closes the stream early, the returned
         ending holds the `GeneratorExit`. An exception of the generator is raised."""
+        # Registers the open stream. For example, a dirty check looks in the generator for the locks that it holds.
         self._live.scheduler.generators[self._call] = self._generator
         self._progress.has_partial_record = False  # if an earlier run was undone, so was its partial record
         try:
@@ -56,6 +60,7 @@ class StreamBody:
                 try:
                     if self._method.is_async:
                         step = reply.pass_to(self._generator.asend, self._generator.athrow)
+                        # `run_body` releases the mutex at the method's awaits, and returns with the mutex.
                         item = await self._live.scheduler.run_body(step)
                     else:
                         item = reply.pass_to(self._generator.send, self._generator.throw)
@@ -63,7 +68,7 @@ class StreamBody:
                     return BodyEnding(getattr(end, "value", None))  # an async generator returns no value
                 try:
                     reply = await self._commit_and_emit(item)
-                except REGULAR_EXCEPTIONS:
+                except REGULAR_EXCEPTIONS:  # any `Exception`, a cancellation, Ctrl-C or `SystemExit`
                     await self._close()
                     raise
             await self._close()
@@ -91,6 +96,7 @@ class StreamBody:
         item = BodyEnding(item).copy().result
         checkpoint = self._checkpoint_for_item()
         reply = None  # stays None if the commit fails, so that the item does not leave
+        # Other calls may have the mutex during both waits. `in_phase` only measures the time, for monitoring.
         async with letting_others_run(live, self._waiter, call):
             with call.in_phase(COMMIT):
                 may_send = checkpoint is None or await live.committer.wait(self._waiter, checkpoint)
@@ -98,8 +104,11 @@ class StreamBody:
                 self._progress.has_sent_item = True
                 with call.in_phase(WAIT):
                     reply = await emit(item)
+        # `call.error()` is usually `Interrupted` if a part of the call is committed, and otherwise the commit's error.
         if reply is None:
             raise call.error()
+        # Another call's commit may have failed while the consumer had the item. The generator's `self` is then a
+        # discarded object, so the stream cannot continue. A consumer that closes the stream needs no further item.
         is_closed_by_consumer = isinstance(reply.failure, GeneratorExit)
         if live.is_discarded and not is_closed_by_consumer:
             raise call.error()
@@ -120,9 +129,12 @@ class StreamBody:
             live.add_partial_record(call)
         live.find_changes(call)
         if needs_record and not call.has_changed:
+            # If a full store rejects the next commit, the state is still untouched. This flag then lets the call raise
+            # `StoreFull` instead of `Interrupted`.
             call.begins_with_record_only = True
 
         # From time to time, even an item without changes compares the head key, to see if this process owns the state.
+        # A `kv.stale` method may answer from old state, and so needs no such check.
         skips_owner_check = self._method.is_stale or time.monotonic() < self._next_owner_check_s
         if not skips_owner_check:
             self._next_owner_check_s = time.monotonic() + OWNER_CHECK_EVERY_S

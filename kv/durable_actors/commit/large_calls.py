@@ -69,7 +69,7 @@ class LargeCalls:
             pages[number] = tail[start : start + page_bytes]
         surplus_pages = (len(self._hashes) + len(new_hashes) - self._keep) // PAGE_CALLS
         for number in range(first_number, first_number + min(surplus_pages, REMOVED_AT_ONCE)):
-            pages[number] = MISSING
+            pages[number] = MISSING  # deletes the page's key
         return {f"{LARGE_CALLS}{number:016x}": page for number, page in pages.items()}
 
     def apply(self, changes: Changes) -> None:

@@ -2,7 +2,9 @@
 
 For example, the actor commits `add(1)` and crashes before it answers. Ray repeats the call, and `RememberedCalls.find`
 returns the call's *ending*: its result or exception. A call that was still open at a commit has a *partial* ending.
-`prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has succeeded.
+
+committer.py calls `prepare` for the keys that a commit adds and removes. If the store is too full for that commit,
+the second try uses `prepare_for_full_store`. `apply` updates the memory once the commit has succeeded.
 
 A call is remembered in up to four places, all in the records' *subtree* (layout.py):
 
@@ -12,7 +14,9 @@ A call is remembered in up to four places, all in the records' *subtree* (layout
     the *reserve*, a single key   the hash of the id        a store too full for a record      `RESERVE_CALLS`
     large_calls.py                the hash of the id        a result that Ray may rebuild      `keep_large_calls`
 
-A record is written in the same commit as its calls' changes.
+A record is written in the same commit as its calls' changes. An ending's `data` is its encoded result, or None if the
+result is not kept. Its `paths` name the separate keys, if any. A hash only keeps a call from running again.
+large_calls.py keeps its hashes for long, because Ray repeats even an old call if a node with its result is lost.
 
 Each commit removes old records, as long as `keep_calls` calls remain. But a record stays for at least
 `keep_after_start_s` after the first start that has loaded it, because Ray's repeats may still be on their way.
@@ -54,6 +58,7 @@ RECORD_CALLS_MAX: Final = 200
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so that a backlog of old records shrinks."""
 RESERVE_CALLS: Final = 1024
+"""The most hashes in the reserve. A further hash pushes out the oldest."""
 
 
 def inline_result_bytes() -> int:
@@ -68,7 +73,7 @@ class RecordsUpdate:
     """What one commit does to the records."""
 
     changes: Changes = field(default_factory=dict)
-    """The writes, by path: the key without the prefix of the records' subtree."""
+    """The writes, by path: the key without the prefix of the records' subtree. `MISSING` deletes a key."""
     endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
     """The endings that the commit was asked to record, by the call's id."""
     added: list[CallsRecord] = field(default_factory=list)
@@ -139,6 +144,7 @@ class _Series:
         """The records that this instance has committed since the load."""
 
     def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
+        """Yields the records that may be removed, the loaded ones first."""
         yield from self.loaded.surplus(age_ms, keep_calls - self.new.call_count)
         yield from self.new.surplus(age_ms, keep_calls, self._calls_max)
 
@@ -165,6 +171,7 @@ class RememberedCalls:
         inactive_s = 0
         if self._AGES_WHILE_INACTIVE and committed_s is not None:
             inactive_s = max(0, loaded_s - committed_s)
+        # All other paths are records, named by their serial numbers. The keys of large_calls.py are under `RESULTS`.
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [self._decode(name, stored) for name in names]
         self._settings = settings
@@ -204,6 +211,7 @@ class RememberedCalls:
         releases 1.x padded the reserve."""
 
     def _remember_loaded(self, found: list[CallsRecord]) -> None:
+        """Takes the stored records, oldest first, and decides until which age each one stays."""
         # Suppose that instances have loaded at the ages 0 and 50, and this one at 90. `keep_after_start_s` then counts
         # from 50 for the first instance's records, and from 90 for the second's: `next_start_ms` is {0: 50, 50: 90}.
         # If it always counted from the latest load, frequent restarts would keep a record for ever.
@@ -228,6 +236,7 @@ class RememberedCalls:
         return repairs
 
     def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
+        """Decodes one stored record. An entity's subclass overrides this method and the next two."""
         return CallsRecord.decode(name, stored)
 
     def _result_stem(self, record: CallsRecord, position: int, call_id: str) -> str:
@@ -235,6 +244,7 @@ class RememberedCalls:
         return f"{RESULTS}{record.number:x}-{position}-"
 
     def _result_ttl_s(self) -> float:
+        """Returns the seconds after which the store itself deletes the separate keys of a result."""
         return max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
 
     def may_have_forgotten(self, task_id: str, sent_s: float) -> bool:
@@ -271,6 +281,8 @@ class RememberedCalls:
                     update.dropped_results.append(ending)
                 if call_id in self._open_endings:
                     still_open[call_id] = replace(self._open_endings[call_id])
+        # The new results have the first claim on `keep_bytes`. If they take 3 MB of 10, `_drop_results` then deletes
+        # old results until the other old ones fit into 7 MB.
         free_bytes = self._settings.keep_bytes
         for batch in self._group_into_records({**still_open, **endings}):
             record = CallsRecord(self._last_number + 1 + len(update.added), age_ms, self._start_ms, batch)
@@ -342,7 +354,8 @@ class RememberedCalls:
         return free_bytes
 
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
-        """Drops the oldest results until the others fit into `free_bytes`."""
+        """Drops the oldest results until the others fit into `free_bytes`. Adds the deletion of their keys to `update`,
+        also for the results that `update` has dropped already, with their records."""
         size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped_results)
         already_dropped = set(update.dropped_results)
         candidates = iter(self._separate_results)
@@ -390,16 +403,16 @@ class RememberedCalls:
         for record in update.forgotten:
             self._queue_of(record).drop_oldest()
             for call_id, ending in record.endings.items():
-                if self._endings.get(call_id) is ending:
+                if self._endings.get(call_id) is ending:  # otherwise a later record has a newer ending of the call
                     del self._endings[call_id]
         for record in update.added:
             self._last_number = record.number
             self._keep(record, record.age_ms + 1000 * self._KEEP_S_MIN)
             self._index_endings(record)
-        if update.reserve is not None:
+        if update.reserve is not None:  # the commit has written neither a record nor a key of `_large_calls`
             self._reserve = update.reserve
             self._unwritten_large_hashes += self._hashes_of_large(update.endings)
-        elif update.endings:
+        elif update.endings:  # `prepare` has included the unwritten hashes
             self._large_calls.apply(update.large_calls)
             self._unwritten_large_hashes.clear()
         for call_id, ending in update.endings.items():
@@ -416,6 +429,7 @@ class RememberedCalls:
         self._queue_of(record).append(record, until_ms)
 
     def _index_endings(self, record: CallsRecord) -> None:
+        """Lets `find` see the record's endings, and counts their separate results towards `keep_bytes`."""
         for call_id, ending in record.endings.items():
             self._endings[call_id] = ending
             if ending.paths and ending not in self._separate_results:  # a subclass may rewrite a record

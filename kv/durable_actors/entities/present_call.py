@@ -50,7 +50,7 @@ class EntityCall:
     """Called, in any thread, when the entity is active and the call is about to run. A host lets messages activate only
     a few entities at a time, and uses this callback to admit the next message."""
     has_begun: bool = False
-    """Whether the user's method has begun."""
+    """Whether the user's method has begun. Until then, the host can safely try again (entities/host/arrival.py)."""
     result: SeparateResult | None = None
     """Set when the call has its answer, if that answer is stored under keys of its own. The host may then delete those
     keys before they expire (entities/host/answered_results.py)."""
@@ -63,6 +63,7 @@ PRESENT_CALL: Final[ContextVar[EntityCall | None]] = ContextVar("entity call", d
 IS_HOST_PROCESS: Final = threading.Event()
 """Set by a host's Ray actor when it starts. A test's hosts in memory share the test's process, and do not set it."""
 CALLERS_MAX: Final = 16
+"""A longer chain of callers loses its oldest calls."""
 
 
 def present_callers() -> tuple[str, ...]:

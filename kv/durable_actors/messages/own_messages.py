@@ -73,10 +73,12 @@ class OwnMessages:
         self, live: LiveObject, stored: StoredState, sent: Sequence[Outgoing], manifest: ActorManifest
     ) -> ActorManifest:
         """Runs before the first commit of each load. Adds the timers of `__init__` (init_messages.py), and notes
-        whether the object has messages to itself."""
+        whether the object has messages to itself. These are either stored, or wait in `live.unsent` for that commit.
+        `sent`: what `__init__` has sent. Returns the manifest to commit."""
         manifest = prepare_messages(live, stored, sent, manifest)
         prefix = live.current.keys.own_messages
-        # Now, because a thread of `__init__` can send as soon as the load releases the mutex, which is before `follow`.
+        # `follow` would set this callback too late: a thread that `__init__` has started can send as soon as the load
+        # releases the mutex.
         live.on_outgoing = partial(self._note_outgoing, prefix)
         if any(_is_sent_to(prefix, item) for item in live.unsent.outgoing):
             self._has_messages = True
@@ -92,6 +94,7 @@ class OwnMessages:
             self._ensure_dispatcher()
 
     def _note_outgoing(self, prefix: str, item: Outgoing) -> None:
+        """Called for each outgoing write of the object. Starts the dispatcher if `item` is a message to itself."""
         # A thread of `__init__` may send while `follow` runs. The two take their steps in opposite orders:
         # - This method sets `_has_messages`, and then reads `_live`.
         # - `follow` sets `_live`, and then reads `_has_messages`.
@@ -109,6 +112,8 @@ class OwnMessages:
     # -- delivering ---------------------------------------------------------------------------------------------------
 
     def _ensure_dispatcher(self) -> None:
+        """Starts a dispatcher if there is none, or if `ray.shutdown()` has closed it and Ray is connected again
+        (`needs_successor`). Does nothing without a loaded object: the next `follow` then starts the dispatcher."""
         live = self._live()
         if live is None:
             return
@@ -127,14 +132,16 @@ class OwnMessages:
             self._dispatcher.close()
 
     def _begin_delivery(self, message: DueMessage) -> Future[DeliveryOutcome]:
+        """The dispatcher calls this for each message that is due. Does not wait for the delivery."""
         if self._is_on_ray:
             return ray_process.call_own_actor(DELIVER, message)
-        return submit_once(partial(self._deliver_outside_ray, message))
+        return submit_once(partial(self._deliver_outside_ray, message))  # in a new thread
 
     # -- outside Ray --------------------------------------------------------------------------------------------------
 
     def _deliver_outside_ray(self, message: DueMessage) -> DeliveryOutcome:
-        """Blocks until the delivery has ended."""
+        """Blocks until the delivery has ended. `deliver` is a coroutine in either case: with the waiter `Suspending` it
+        needs an event loop, and with `Blocking` it runs in this thread."""
         instance = self._instance()
         live = self._live()
         if instance is None or live is None:
@@ -148,9 +155,11 @@ class OwnMessages:
             return "handled"
 
     def _is_loop_blocked(self) -> bool:
-        """Returns whether deliveries have to wait for an event loop that cannot run while the calling thread waits.
-        That is so if the object's loop belongs to the calling thread, or is stopped but not closed. A test's clock then
-        must not wait for the deliveries."""
+        """Returns whether the calling thread would wait for a delivery in vain.
+
+        For example, an async test advances its store's clock, which normally blocks until the due timers have run. But
+        these timers need the very event loop that the test is blocking. A stopped loop cannot run them either. A closed
+        loop is no obstacle, because `_run_on` then uses a new one."""
         live = self._live()
         if live is None:
             return False

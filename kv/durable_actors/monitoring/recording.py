@@ -32,7 +32,8 @@ WAITS_MAX: Final = 100
 
 
 class ActorRecording:
-    """The `ActorObserver` of a recorded run. Thread-safe."""
+    """Turns the measurements of one actor's process into rows. `ActorMeter` (measuring.py) reports each load, call and
+    commit here. Thread-safe."""
 
     def __init__(self, recorder: Recorder, process: Process, key: str, class_name: str) -> None:
         """Records the start, and waits for the recorder."""
@@ -40,6 +41,7 @@ class ActorRecording:
         self._actor: Final = {"key": key, "class_name": class_name, "process": f"{os.getpid()}-{secrets.token_hex(3)}"}
         self._process = process
         self._numbers = itertools.count(1)
+        """Numbers the calls. A call's "unfinished" row and its final row have the same number."""
         self._open: dict[CallMeasurement, int] = {}
         """The start time, in nanoseconds, of each open call that has no row yet."""
         self._is_restart = process.is_restarted()
@@ -55,11 +57,13 @@ class ActorRecording:
         self._send_event("actor_restart" if self._is_restart else "actor_start", sender=sender)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
+        """Records that the object has its state. `is_first`: false if it replaces a discarded object."""
         if is_first:  # count from the start's event, to include a new process's wait for the store's first answer
             took_s = (self._recorder.now_ns() - self._started_ns) / 1e9
         self._send_event("actor_loaded" if is_first else "actor_reloaded", load_ms=_in_ms(took_s))
 
     def flush(self) -> None:
+        """Sends the remaining rows, when the actor ends in an orderly way."""
         self._recorder.flush()
 
     def _send_event(self, kind: str, **details: Any) -> None:
@@ -70,7 +74,7 @@ class ActorRecording:
 
     def _send_now(self) -> None:
         """Sends the rows so far at once, because a process in a crash loop may not live until the next batch."""
-        if not isinstance(self._recorder, RemoteRecorder):
+        if not isinstance(self._recorder, RemoteRecorder):  # there is no Ray actor to wait for
             self._recorder.flush()
         elif self._waits_left > 0:
             is_confirmed = self._recorder.send_now(WAIT_S_MAX)
@@ -102,11 +106,13 @@ class ActorRecording:
 
     def _record_unfinished(self, call: CallMeasurement) -> None:
         began_ns = self._open.pop(call, None)
-        if began_ns is not None:
+        if began_ns is not None:  # otherwise another thread has recorded the call meanwhile
             row = {"method": call.method, "t_start": began_ns, "call_id": _id_of(call), "number": call.number}
             self._recorder.record("calls", {**self._actor, **row, "outcome": "unfinished"})
 
     def call_ended(self, call: CallMeasurement) -> None:
+        """Records the call's final row, just before its answer leaves. "checkpoint" is the number of the last
+        checkpoint that may hold a change of the call, and so leads to the row of its commit."""
         self._open.pop(call, None)
         wait_s, run_s, pickle_s, commit_s = call.seconds
         row = {
@@ -121,15 +127,18 @@ class ActorRecording:
             "commit_ms": _in_ms(commit_s),
             "write_behind": call.is_write_behind,
             "call_id": _id_of(call),
-            "number": call.number or next(self._numbers),
+            "number": call.number or next(self._numbers),  # a call may end without `call_began`
             "checkpoint": call.checkpoint,
         }
+        # `written`: the changed bytes, by attribute. With write-behind, the dirty check may not have run yet.
         if not call.is_write_behind:
             row["bytes"], row["attribute"] = _total_and_largest(call.written or {})
         self._recorder.record("calls", row)
 
     def committed(self, commit: CommitMeasurement) -> None:
-        cost = DirtyCheckCost(0.0, {})
+        """Records a commit that has written something, with the summed costs of its checkpoints' dirty checks. The
+        commit of a start has no checkpoints. "op_id" leads to the commit's row in the table `ops`."""
+        cost = DirtyCheckCost(took_s=0.0, written={})
         for checkpoint_cost in commit.costs:
             cost.add(checkpoint_cost)
         row: dict[str, Any] = {

@@ -24,7 +24,8 @@ from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 
 INIT_GROUP_IDS: Final[list[str]] = []
-"""The ids of the groups that the latest `__init__` of this process's actor has made, oldest first."""
+"""The ids of the groups that the latest `__init__` of this process's actor has made, oldest first. A pickle
+saves a group as its position in this list (state/objects/ray_handles.py)."""
 
 
 @head_timeout()
@@ -37,6 +38,7 @@ def is_alive(group: Any) -> bool:
 
 @head_timeout()
 def _remove(group_id: str) -> None:
+    """Removes the group. `ask_head` and `head_timeout` bound the wait for Ray's head node."""
     ask_head(lambda: ray.util.remove_placement_group(ray_internals.placement_group_with(group_id)))
 
 
@@ -54,7 +56,7 @@ class InitGroups:
     @contextlib.contextmanager
     def replacing(self) -> Iterator[None]:
         """Removes the groups of the previous `__init__`, and notes those that are made in the `with` block, in which
-        the caller runs the new `__init__`. Raises `HeadUnreachable`."""
+        start/starting.py runs the new `__init__`. Raises `HeadUnreachable`."""
         if not self._is_actor:
             yield
             return

@@ -13,6 +13,9 @@ that belongs to a Ray actor needs the further rules of `ActorSuccession`:
 These classes also choose the state's key (`chosen_key`, `choose_key`), log the warnings of a first start
 (`note_start`), and end an instance that a later one has replaced (`step_down`). An *instance* is one process of the
 actor, and the *head* is the key that names the one instance which may write the state.
+
+starting.py and loading.py call the methods in this order: `choose_key`, `admit`, `taken_over`, and after the load
+`note_ignored` and `note_start`. The argument `current` is the starting instance, with its store and its state's key.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ def chosen_key(
             "with .options(name=...), or pass key= to @kv.durable"
         )
     if settings.across_jobs is False:
-        return process.private_key
+        return process.private_key  # made from the actor's id, so no other actor has this key
     return settings.key(*args, **kwargs) if callable(settings.key) else settings.key
 
 
@@ -89,10 +92,12 @@ class StateSuccession:
         return chosen
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
-        """Raises unless this instance may take the state. Returns the other Ray actor that has the state, if any."""
+        """Raises unless this instance may take the state. Returns the other Ray actor that has the state, if any.
+        `head` and `manifest`: the stored values, or None for a missing key."""
         return None
 
     def is_running(self, actor_id: str | None) -> bool:
+        """Whether the actor that `admit` has returned, if any, is alive or being restarted."""
         return actor_id is not None and self._process.is_running(actor_id)
 
     def taken_over(self, manifest: ActorManifest, predecessor: str | None) -> ActorManifest:
@@ -100,7 +105,8 @@ class StateSuccession:
         return manifest
 
     def note_start(self, current: CurrentInstance, *, has_state: bool) -> None:
-        """Called once, after the instance's first start. Blocks."""
+        """Called once, after the instance's first start. Blocks. `has_state`: whether the start has found a stored
+        state."""
 
     def note_ignored(self, manifest: ActorManifest, names: list[str]) -> None:
         """Called once, with the attributes for which `__init__` has new values that the saved ones have replaced. For
@@ -131,13 +137,16 @@ class ActorSuccession(StateSuccession):
         self._settings = settings
         self._class_name = class_name
         self._history = history
+        """A note outside the store, which this actor's next process reads after a crash."""
         self._rejects_other_jobs = False
         """Whether this actor, on finding another job's state, ends with the error that asks its user for
         `across_jobs=`. That applies to a named actor that has never loaded a state, and has neither `across_jobs=` nor
         `key=`. An actor that is detached in a namespace of its user's choice is exempt. `choose_key` sets this."""
 
     def choose_key(self, chosen: str | None) -> str:
-        """Raises `DurableActorError` and `HeadUnreachable`."""
+        """Checks the key from `key=`, which must avoid the prefixes of unnamed actors and of entities. Without a chosen
+        key, returns the default, such as "jobs/counter" for the actor "counter" in the namespace "jobs". Raises
+        `DurableActorError` and `HeadUnreachable`."""
         if self._settings.key is not None:
             if not isinstance(chosen, str) or not chosen or chosen.startswith((UNNAMED, ENTITIES)):
                 raise DurableActorError(
@@ -152,7 +161,12 @@ class ActorSuccession(StateSuccession):
         return key
 
     def admit(self, current: CurrentInstance, head: ActorHead | None, manifest: ActorManifest | None) -> str | None:
-        """Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
+        """Raises if the state is another job's, if this actor must not succeed the actor that the head names, or if an
+        old release has left the state under another key. Returns the other actor that the head names, if any.
+
+        Raises `ActorReplaced`, `DurableActorError`, and the store's errors."""
+        # An actor that has held the state skips the first two checks. Either this process has taken the head before,
+        # and is loading again, or the head names this actor, as after a crash.
         has_held_state = current.has_taken_head
         predecessor = None
         if head is not None:
@@ -188,7 +202,7 @@ class ActorSuccession(StateSuccession):
         lists the last `REPLACED_MAX` replaced actors, and an actor that finds itself there ends."""
         if manifest is not None:
             if self._process.actor_id in manifest.replaced:
-                current.yield_to(owner)
+                current.yield_to(owner)  # calls `step_down`, and raises its error
             # Once the list is full, this actor may have been pushed out of it. A restarted actor then ends too, unless
             # the owner is dead.
             may_be_unlisted = len(manifest.replaced) >= REPLACED_MAX and self._process.is_restarted()
@@ -211,8 +225,8 @@ class ActorSuccession(StateSuccession):
         """Logs what may surprise the user of a new actor, and lets an unnamed actor delete the states of dead unnamed
         actors (cleanup.py)."""
         if self._rejects_other_jobs:
-            self._history.note_load()
-        # A test's store has no next job.
+            self._history.note_load()  # sets `has_loaded`, so that a restart skips the check of the job
+        # `is_replaced`: the store is a test's store in memory, which has no next job.
         if self._rejects_other_jobs and not stand_ins.is_replaced(self._settings.store):
             warn_once(  # warn in this job already, because the next one may be a retry that nobody watches
                 "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
@@ -229,6 +243,7 @@ class ActorSuccession(StateSuccession):
             cleanup.in_background(partial(cleanup.delete_abandoned, current.store, self._process))
 
     def note_state_replaced(self, key: str) -> None:
+        """Logs that the state was exchanged under the running actor."""
         warn_of_event(
             "the state %r was restored or deleted, or replaced by a copy, under the running %s, which has run __init__ "
             "again and continues from what the store holds now",

@@ -3,6 +3,15 @@
 `MemoryActor` does what Ray does for an actor: it runs the host on an event loop in a thread, and gives the open calls
 to a new host after a restart. Without Ray there are no `ObjectRef`s, so `.remote()` returns a `LocalAnswer`, and for a
 generator a `LocalStream`. `MemoryRoute` starts and finds the `MemoryActor`s, for `kv.entities` and the handles.
+
+For example, a test calls `accounts["ann"].pay.remote(10)`:
+
+1. The handle gets Ann's `MemoryActor` from the route, and calls `actor.call.remote(envelope, 10)`.
+2. `_submit` notes a `_MemoryTask`, and `_begin` starts an *attempt*: `Host.call` on the `MemoryHost`'s event loop.
+3. If the host is restarted now, `_begin` starts another attempt in the new host, with the same task id.
+4. `_answer` passes the outcome of the present host's attempt to the test's `LocalAnswer`.
+
+The store in memory, the *stand-in*, has a clock that the test advances. The hosts measure idle time by that clock.
 """
 
 from __future__ import annotations
@@ -53,6 +62,7 @@ class LocalAnswer:
         return self._future.result(timeout_s)
 
     def __await__(self) -> Generator[Any, None, Any]:
+        # Shielded, so that cancelling the awaiting task does not cancel the call.
         return asyncio.shield(asyncio.wrap_future(self._future)).__await__()
 
 
@@ -65,7 +75,7 @@ class LocalStream:
         self._items = items
         self._has_ended = False
         self.count = 0
-        """The number of items that were added."""
+        """The number of items that were added. A retry skips that many (`MemoryActor._run`)."""
         call.add_done_callback(lambda _: items.put(_END_OF_STREAM))
 
     def add(self, item: object) -> None:
@@ -73,6 +83,7 @@ class LocalStream:
         self._items.put(item)
 
     def completed(self) -> LocalAnswer:
+        """Returns the answer that is ready once the whole call has ended."""
         return self._completed
 
     def __iter__(self) -> Iterator[LocalAnswer]:
@@ -102,7 +113,7 @@ class MemoryHost(Host):
 
     def __init__(self, route: MemoryRoute, plan: CollectionPlan, cls: type, index: int) -> None:
         super().__init__(
-            cls, route.store_name, route.name, plan, index, LocalProcess(None), route.stand_in.renewer.clock_s
+            cls, route.store_name, route.name, plan, index, LocalProcess(key=None), route.stand_in.renewer.clock_s
         )
         self._route = route
         self.loop: Final = asyncio.get_running_loop()
@@ -131,26 +142,31 @@ class MemoryHost(Host):
             self.loop.call_soon_threadsafe(self._ended.set)
 
     async def evict(self) -> None:
-        """Does at once what a host does every second, after a test has advanced its clock."""
+        """Does at once what a host does every second, after a test has advanced its clock: deactivates the idle
+        entities (`_tick`), and deletes the stored results that no retry will need. Waits for both."""
         self._tick()
         await self._activations.shared.results.delete_due()
         await self._activations.deactivations.wait_for_all()
 
     def _present_task(self) -> tuple[str, bool]:
+        """Tells `Host` the running call's task id, and whether this attempt is a retry."""
         # A host rejects an old call whose record may have expired, unless the call is known to be no retry. Here that
         # is always known, so a test may advance its clock while calls are on their way.
         return _PRESENT_TASK.get()
 
     async def _find(self, host: HostId) -> MemoryActor | None:
+        """Returns the handle of a host of this collection, or None if that host has ended."""
         return self._route.find(host)
 
     def _cancel(self, reference: LocalAnswer | LocalStream) -> None:
+        """Cancels a call that this host has forwarded to another host."""
         answer = reference.completed() if isinstance(reference, LocalStream) else reference
         answer.future().cancel()
 
     def _kill(self, handle: MemoryActor | None, *, restarts: bool) -> None:
+        """Stands in for `ray.kill`. A `handle` of None means this host."""
         actor = self._route.find(self.id) if handle is None else handle
-        if actor is None:
+        if actor is None:  # this host has ended already
             return
         if restarts:
             actor.restart()
@@ -196,6 +212,7 @@ class MemoryActor:
     """Stands in for a host's Ray actor and for its handle, as in `actor.call.remote(...)`. Thread-safe."""
 
     def __init__(self, start: Callable[[], MemoryHost], on_end: Callable[[], object]) -> None:
+        """`start`: creates a host, now and at each restart. `on_end`: tells the route of a `kill`."""
         self._start = start
         self._on_end = on_end
         self._lock = threading.RLock()
@@ -216,14 +233,18 @@ class MemoryActor:
                     self._begin(task_id, is_retry=True)
 
     def kill(self, *, runs_hooks: bool = False) -> None:
+        """Ends the actor permanently, and fails its open calls. `runs_hooks`: whether the entities in memory still run
+        their `__ray_shutdown__`."""
         with self._lock:
             self.has_ended = True
             self._on_end()
             self.host.end(is_killed=not runs_hooks)
             for task in list(self._tasks.values()):
-                _settle(task.answer.set_exception, _host_has_ended())
+                _set_unless_done(task.answer.set_exception, _host_has_ended())
 
     def _submit(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Implements `actor.<method>.remote(...)`. Returns a `LocalStream` for `Host.stream`, which runs the generator
+        methods of entities, and otherwise a `LocalAnswer`."""
         task_id = uuid.uuid4().hex
         task = _MemoryTask(method, args[:1], _SentArguments(args[1:], kwargs))
         if method == "stream":
@@ -240,6 +261,7 @@ class MemoryActor:
         return LocalAnswer(task.answer)
 
     def _begin(self, task_id: str, *, is_retry: bool) -> None:
+        """Starts an attempt of the task in the present host. The caller holds `_lock`."""
         task = self._tasks[task_id]
         host = self.host
         # `_run` must not hold the task: an error's traceback would form a cycle, which keeps the entity's object alive.
@@ -257,6 +279,8 @@ class MemoryActor:
         stream: LocalStream | None,
         identity: tuple[str, bool],
     ) -> Any:
+        """Runs one attempt, on the host's event loop. A generator's items go to `stream`, unless a restart has replaced
+        `host` meanwhile."""
         _PRESENT_TASK.set(identity)
         args, kwargs = await arguments.receive()
         invoke = partial(method, *args, **kwargs)
@@ -272,6 +296,7 @@ class MemoryActor:
         return None
 
     def _answer(self, host: Host, task_id: str, attempt: Future[Any]) -> None:
+        """Called when an attempt has ended. Passes its outcome to the caller."""
         with self._lock:
             task = self._tasks.get(task_id)
             if host is not self.host or task is None:  # the host has restarted, or the call has ended otherwise
@@ -279,14 +304,15 @@ class MemoryActor:
         if attempt.cancelled():
             task.answer.cancel()
         elif (failure := attempt.exception()) is None:
-            _settle(task.answer.set_result, attempt.result())
+            _set_unless_done(task.answer.set_result, attempt.result())
         else:
             # As on Ray, the caller gets the traceback as text. Its frames would keep the entity's object alive.
             sent = pickled_copy(failure)
             sent.add_note("".join(traceback.format_exception(failure)))
-            _settle(task.answer.set_exception, sent)
+            _set_unless_done(task.answer.set_exception, sent)
 
     def _forget(self, task_id: str, _: object) -> None:
+        """Called when the task's `answer` is done. After a cancellation or a `kill`, this also stops the attempt."""
         with self._lock:
             task = self._tasks.pop(task_id, None)
             if task is not None and task.attempt is not None:
@@ -304,7 +330,7 @@ class MemoryActor:
         return 0
 
 
-def _settle(setter: Callable[[Any], None], outcome: Any) -> None:
+def _set_unless_done(setter: Callable[[Any], None], outcome: Any) -> None:
     with contextlib.suppress(InvalidStateError):  # the caller has cancelled the call
         setter(outcome)
 
@@ -318,7 +344,8 @@ def _host_has_ended() -> DurableActorError:
 
 
 class MemoryRoute(CollectionRoute):
-    """Belongs to one test's store, and its hosts end with that store."""
+    """Supplies the steps for which a `CollectionRoute` otherwise needs Ray. Belongs to one test's store, and its hosts
+    end with that store."""
 
     def __init__(self, name: str, scope: StoreScope, stand_in: StandIn) -> None:
         super().__init__(scope.name, name)
@@ -328,33 +355,40 @@ class MemoryRoute(CollectionRoute):
         scope.at_end(self, MemoryRoute._end_with_test)
 
     def find(self, host: HostId) -> MemoryActor | None:
+        """Returns the host's handle, or None if that host is not running."""
         return self.actors.get(host)
 
     def _all_hosts(self) -> list[HostId]:
+        """Returns the running hosts, whether or not a plan names them."""
         return list(self.actors)
 
     def _create_hosts(self, plan: CollectionPlan, spec: HostSpec, missing: list[HostId], *_: object) -> bool:
+        """Starts the `missing` hosts for the user's class, `spec.cls`. Returns True, which means that they have
+        started. No host waits for a node here, so the further arguments, which bound that wait, are ignored."""
         with self._lock:
             for host in missing:
                 if host in self.actors:
                     continue
                 start = partial(MemoryHost.start, self, plan, spec.cls, host.index)
                 self.actors[host] = MemoryActor(start, partial(self._forget, host))
-                self.stand_in.alarms.add(self.actors[host])
+                self.stand_in.alarms.add(self.actors[host])  # the test's clock now calls the actor's `settle`
         return True
 
     def _forget(self, host: HostId) -> None:
         self.stand_in.alarms.discard(self.actors.pop(host, None))
 
     def _unfinished(self, references: Collection[LocalAnswer], timeout_s: float = 0) -> set[LocalAnswer]:
+        """Stands in for `ray.wait`: returns the calls that have not ended within `timeout_s`."""
         if timeout_s:
             wait([answer.future() for answer in references], timeout_s)
         return {answer for answer in references if not answer.future().done()}
 
     def _kill(self, handle: MemoryActor) -> None:
+        """Ends a host permanently."""
         handle.kill()
 
     def _end_with_test(self) -> None:
+        """Ends the route's threads: the one that helps to keep calls in order (entities/order.py), and the hosts'."""
         self._open_calls.stop_lingering()
         actors = list(self.actors.values())
         for actor in actors:

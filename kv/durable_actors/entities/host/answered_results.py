@@ -56,7 +56,7 @@ class _Answered(NamedTuple):
 
 def find_separate_result(committer: Committer, task_id: str) -> SeparateResult | None:
     """Returns where the call's result is stored, if that result has keys of its own. Never finds the result of a
-    `kv.once` call, which is recorded under another id."""
+    `kv.once` call, which is recorded under another id. call_hooks.py asks when a call has its answer."""
     ending, _ = committer.find(task_id)
     if ending is None or not ending.paths:
         return None
@@ -90,6 +90,7 @@ class AnsweredResults:
     async def delete_due(self) -> None:
         """Deletes the small results that were answered a minute ago, and forgets the large ones that have expired. The
         host calls this every second."""
+        # Even with empty lists, wait for a deletion that another thread has begun.
         if self._small or self._large or self._deleting.locked():
             await asyncio.wrap_future(self._pool.submit(self._delete_due))
 
@@ -101,7 +102,8 @@ class AnsweredResults:
             self._delete(_take_until(self._small, now_s - ANSWERED_S))
 
     def making_space(self, commit: Callable[[], T]) -> T:
-        """Calls `commit`. While that raises `StoreFull`, deletes the oldest results, and calls it again."""
+        """Calls `commit`. While that raises `StoreFull`, deletes the oldest results, and calls it again. The commits of
+        the host's entities go through this method (shared_services.py)."""
         for size_bytes in FREED_BYTES:
             count_before = self._deletion_count
             try:
@@ -112,7 +114,8 @@ class AnsweredResults:
                         self._delete(self._take_oldest(size_bytes))
                     finally:
                         self._deleting.release()
-                if self._deletion_count == count_before:  # the deletion of another thread is worth a try too
+                # Give up if no thread has deleted a result since this try began.
+                if self._deletion_count == count_before:
                     raise
         return commit()
 
@@ -143,5 +146,6 @@ def _keys_of(results: Iterator[SeparateResult]) -> Iterator[str]:
 
 
 def _take_until(results: deque[_Answered], answered_s: float) -> Iterator[SeparateResult]:
+    """Removes and yields the results that were answered up to that time."""
     while results and results[0].answered_s <= answered_s:
         yield results.popleft().result

@@ -7,6 +7,8 @@ actors` adds up the status keys of all hosts.
 Host 0 also reports on the whole collection. It counts the sleeping entities, which are stored but in no host's memory,
 and writes the collection's totals into the recorded run, if there is one. Each host records there when it begins and
 ends to serve, and sends heartbeats. A beginning without an end is how the run's report finds a death.
+
+A *recorded run* is the set of tables that a store with `record_dir` writes for later analysis, through its *recorder*.
 """
 
 from __future__ import annotations
@@ -52,6 +54,8 @@ class HostReporter:
     """Reports on one host from a thread of its own, because a call that hangs may block the event loop. Thread-safe."""
 
     def __init__(self, activations: Activations, name: str, plan: CollectionPlan, index: int, process: Process) -> None:
+        """`activations`: the host's entities in memory; its `shared` has what they all use, such as the store's client.
+        `name`: the collection's. `plan`: the one that the host was started for. `index`: the host's number."""
         self.dispatcher: Dispatcher | None = None
         """Set by host.py while the plan names the host. While it is None, the host reports nothing."""
         self.open_counts: Final = Counter[str | None]()
@@ -63,25 +67,32 @@ class HostReporter:
         self._index = index
         self._actor_id = process.actor_id
         self._names: dict[str, object] = {"key": ENTITIES + name, "class_name": plan.class_name}
+        """The details that identify the collection in each recorded event."""
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""
         self._metrics: ActorMetrics | None = None
+        # Only a Ray actor has metrics, unlike a test's host in memory, and only with `prometheus_client` installed.
         if process.has_own_process and are_served():
             self._metrics = ActorMetrics(activations.shared.settings.store, plan.class_name)
-            activations.shared.observers.append(self._metrics)
+            activations.shared.observers.append(self._metrics)  # gets the measurements of calls and commits
         threading.Thread(target=self._keep_reporting, name="kv-entities-report", daemon=True).start()
 
     def close(self) -> None:
+        """Lets the reporting thread end."""
         self._closed.set()
 
     def record_service(self, kind: str) -> None:
-        """Records that the plan has begun or ceased to name the host, which has just read that plan or is closing.
+        """Records that the host begins or ends to serve. host.py passes the `kind` `HOST_START` when it finds itself in
+        the plan, and `HOST_STOP` when the plan no longer names it, or when it closes.
+
         Waits briefly for the recorder, because the process may be killed next: by its first call, or by `stop`."""
         recorder = recorder_of(self._activations.shared.connection().store)
         if recorder.enabled:
+            # A `RemoteRecorder` sends its rows to the recorder's actor in batches. "sender" is this process's name in
+            # its heartbeats, which show until when the process has lived.
             remote = recorder if isinstance(recorder, RemoteRecorder) else None
             details = self._names | {"generation": self._plan.generation, "host": self._index}
             details["sender"] = remote.begin_heartbeats() if remote else self._actor_id
@@ -124,7 +135,12 @@ class HostReporter:
             store.commit(compare=is_own_plan, then={key: status.encode()})
 
     def _present_status(self, dispatcher: Dispatcher) -> HostStatus:
-        notes = ActorNotes({}, latest_warnings())
+        """Returns the value for the status key. It counts the entities in memory (`live`), the messages that have been
+        due for over a minute (`overdue`), and those whose last delivery has raised (`failing`).
+
+        A `hanging` call has given no answer or item for over a minute. `mismatch` is None unless the host's class is
+        not the deployed one."""
+        notes = ActorNotes(unsaved={}, warnings=latest_warnings())
         live = len(self._activations)
         overdue, failing = dispatcher.counts()
         hanging = tuple(self._activations.hanging_calls())
@@ -149,6 +165,7 @@ class HostReporter:
         counts = _sums([status for status in statuses if status is not None])
         if self._metrics is None and not recorder.enabled:
             return
+        # Each stored entity has one manifest. The statuses are seconds old, so the difference could be negative.
         counts["sleeping"] = max(0, store.count(MANIFESTS + state_prefix(self._name)) - counts["live"])
         if self._metrics is not None:
             self._metrics.export_collection(self._name, {"sleeping": counts["sleeping"]})

@@ -53,7 +53,7 @@ def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
     values of equal types have equal fingerprints. `own_store`: its handles are hashed without its name."""
     try:
         walk = _Walk(own_store)
-        digest = _digest(value, walk, ())
+        digest = _digest(value, walk, outer=())
         if walk.has_own_handle:
             return digest.hex() + "@"
         return digest.hex() + ("+" if walk.has_normal_form else "=")
@@ -114,6 +114,7 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         content = b"".join(sorted([_digest(item, walk, outer) for item in value.items()]))
     elif walk.own_store is not None and issubclass(cls, StoreHandle) and walk.own_store.owns(value):
         walk.has_own_handle = True
+        # A client counts by its options, such as its timeout. Another handle, such as a queue, counts by its name.
         content = _digest(options_of(value) if isinstance(value, Client) else value.name, walk, outer)
     elif (form_of := _normal_form(cast("Any", cls))) is not None:
         walk.has_normal_form = True
@@ -140,6 +141,7 @@ def _normal_form(cls: type) -> Callable[[Any], Any] | None:
         compared = [field.name for field in fields(cls) if field.compare]
         return lambda value: (cls.__name__, [getattr(value, name, None) for name in compared])
     for names, content_of in _NORMAL_FORMS:
+        # `imported` returns the named classes of those libraries that the process has imported already.
         if issubclass(cls, imported(*names.split())):
             return lambda value: (names, content_of(value))
     return None
@@ -202,6 +204,7 @@ string of names enters the fingerprint, so it must never be edited."""
 
 def _parts(value: Any) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
+    # An `ObjectRef`, an actor's handle and a thread count only by their type too.
     if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # these differ in each process
         return []
     try:

@@ -54,6 +54,7 @@ def reduce_holder(tracker_lists: TrackerLists, copies: dict[int, Any], holder: A
 
     `tracker_lists`: this pickler's lists, by the tracker's id. `copies`: gets each copy that pandas would have pickled
     instead of a block's array, by the array's id. views.py writes that copy if the array turns out to share nothing."""
+    # `references_of` returns the block or index, and its tracker. Without a tracker, pandas' own pickle will do.
     _, tracker = references_of(holder)
     if tracker is None:
         return NotImplemented
@@ -107,6 +108,7 @@ def trackers_by_array(saved: list[Any]) -> dict[int, int]:
 
 
 def arrays_of_indexes(saved: list[Any]) -> list[Any]:
+    """Returns the arrays inside the indexes among these objects."""
     classes = imported("pandas.Index")
     indexes = [obj for obj in saved if issubclass(type(obj), classes)]
     return [array for index in indexes for array in _arrays(index)]

@@ -10,6 +10,10 @@ makes a copy, and runs the copy's code. So a `TrialPlaceholder` takes the place 
 
 A copy's `__setstate__` could also call `kv.send` or `kv.cancel_timer`. These find the durable object without a
 reference, so no placeholder would stop them. Therefore they call `require_no_trial`.
+
+For example, a saved `Widget` has a `__setstate__` that calls `self.owner.subscribe(self)`. pickling.py loads the pickle
+inside `on_trial`, with a placeholder as `owner`. Reading `subscribe` raises a `TypeError`. `substitute_for` recognises
+that error, so the load starts again, with a slower unpickler that makes the widget a placeholder too.
 """
 
 from __future__ import annotations
@@ -36,7 +40,8 @@ _THIS_THREAD: Final = _ThreadState()
 
 @contextlib.contextmanager
 def on_trial(actor: object = None) -> Iterator[None]:
-    """Marks the block as a load whose result is dropped. `actor`: the placeholder for the durable object."""
+    """Marks the block as a load whose result is dropped. `actor`: the placeholder for the durable object. None: this
+    load has no such placeholder."""
     outer_actor = _THIS_THREAD.actor
     _THIS_THREAD.actor = actor
     _THIS_THREAD.open_trials += 1
@@ -54,12 +59,16 @@ def require_no_trial() -> None:
 
 
 def has_finalizer(kind: type) -> bool:
+    """Whether a dropped copy of such an object would run a `__del__` that may harm the original."""
     return hasattr(kind, "__del__") and kind not in (io.StringIO, io.BytesIO)  # these own nothing but memory
 
 
 def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
     """Returns a reduction (as `__reduce__` does) that loads as a `TrialPlaceholder`. The object's contents become the
-    placeholder's state, so the trial still loads those. `is_state`: False if the object is in a call's result."""
+    placeholder's state, so the trial still loads those. `is_state`: False if the object is in a call's result.
+
+    reductions.py calls this for an object with a finalizer, when it writes a pickle for a trial."""
+    # Find the object's ordinary reduction: by a `kv.TypeRule` or a built-in rule, by `copyreg`, or by its own method.
     reduction = reduce_by_rule(obj, is_state=is_state)
     if reduction is NotImplemented:
         reducer = copyreg.dispatch_table.get(type(obj))
@@ -109,7 +118,10 @@ class TrialPlaceholder:
 
 
 def _require_comparable(placeholder: TrialPlaceholder) -> None:
-    """A hook that looks its owner up, as in `REGISTRY.get(self.owner)`, needs the real object. Other placeholders may
-    be compared, or every set of bound methods would need the slow unpickler."""
+    """Raises if this is the placeholder of the durable object.
+
+    Suppose that a `__setstate__` runs `REGISTRY[self.owner]`. That lookup needs the real object, so it has to fail with
+    an error that `is_due_to_placeholder` recognises. Other placeholders may be compared and hashed. Otherwise every set
+    of bound methods would fail to load, and need the second, slower attempt."""
     if placeholder is _THIS_THREAD.actor:
         raise TypeError(f"a {TrialPlaceholder.__name__} cannot be compared or hashed")

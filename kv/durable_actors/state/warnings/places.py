@@ -47,7 +47,7 @@ def _values_inside(value: Any, count_max: int) -> list[tuple[str, object]]:
         inside = enumerate(value)
     elif issubclass(type(value), dict):
         inside = dict.items(value)
-    elif kind_of(value) in (TypeKind.MUTABLE, TypeKind.FROZEN_STRUCT):
+    elif kind_of(value) in (TypeKind.MUTABLE, TypeKind.FROZEN_STRUCT):  # an object that may have attributes
         inside = attributes_of(value).items()
         step_format = ".{}"
     else:

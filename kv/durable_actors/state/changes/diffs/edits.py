@@ -1,5 +1,7 @@
 """Computes the difference between two lists, by the identity of their items.
 
+container.py uses it to store only the changes of a large container.
+
 An edit is (position, number of items to remove, items to insert). From `[a, b, c]` to `[b, c, d]`, the smallest edits
 are `(0, 1, [])` and `(2, 0, [d])`.
 
@@ -32,7 +34,7 @@ def find_edits(old: list[Any], new: list[Any], cost_max: int) -> tuple[list[Edit
     edits: list[Edit] = []
     removed: list[Any] = []
     cost = 0
-    old_at = new_at = _match_length(old, new, 0, 0)
+    old_at = new_at = _match_length(old, new, old_at=0, new_at=0)
     while old_at < len(old) or new_at < len(new):
         match = _likely_match(old, new, old_at, new_at)
         if match is None:
@@ -104,6 +106,7 @@ def _likely_match(old: list[object], new: list[object], old_at: int, new_at: int
         new_rest = len(new) - new_end - length
         ends_both = old_rest == 0 and new_rest == 0
         ends_one = old_rest == 0 or new_rest == 0
+        # Take a match at once if it leaves no further edit, or if it is long and leaves only one edit at the end.
         if ends_both or (length >= MATCH_MIN and ends_one):
             return old_end, new_end, length
         if length > best_length:
