@@ -230,7 +230,9 @@ def _read_meta(directory: Path) -> dict[str, Any]:
     try:
         meta = json.loads(path.read_bytes())
     except FileNotFoundError:
-        raise RunError(f"{directory} is not a run, because it has no {META_FILE}: {GIVE_A_RUN}") from None
+        latest = max(directory.glob(f"*/{META_FILE}"), default=None)  # a run's name begins with its time
+        advice = GIVE_A_RUN if latest is None else f"pass one of the runs inside it, such as {latest.parent}"
+        raise RunError(f"{directory} is not a run, because it has no {META_FILE}: {advice}") from None
     except ValueError as error:
         raise RunError(f"{path} is not JSON ({error}){DAMAGED}") from error
     if not isinstance(meta, dict) or type(meta.get("format")) is not int:
