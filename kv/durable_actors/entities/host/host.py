@@ -67,13 +67,13 @@ from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
-from raft_actors.process import FreedMemory, trim_memory
+from raft_actors.process import trim_memory
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
-OPEN_CALL_BYTES: Final = 256 * 1024
-"""About how much memory Ray allocates for each open call of an async actor."""
+TRIM_AFTER_CALLS: Final = 256
+"""After so many calls, a host returns its freed memory to the system at the next pause in the calls."""
 TICK_S: Final = 1.0
 """Seconds between two reads of the plan, and between two evictions of idle entities."""
 RELEASE_S: Final = 1.0
@@ -160,7 +160,8 @@ class Host(ABC):
         """When this host was last known to be serving, or had an open call."""
         self._should_end = False
         """Whether the host has neither served nor had a call for so long that `_keep_reading_plan` ends it."""
-        self._freed_memory = FreedMemory()
+        self._calls_since_trim = 0
+        self._has_call_ended_since_tick = False
         self._tasks = [
             asyncio.create_task(self._keep_reading_plan()),
             asyncio.create_task(self._evict_and_watch_loop()),
@@ -544,6 +545,8 @@ class Host(ABC):
         try:
             yield
         finally:
+            self._calls_since_trim += 1
+            self._has_call_ended_since_tick = True
             self._open_counts[entity_id] -= 1
             if not self._open_counts[entity_id]:
                 del self._open_counts[entity_id]
@@ -631,12 +634,18 @@ class Host(ABC):
     def _tick(self) -> None:
         """Deactivates the idle entities, and in a replaced host those whose move is overdue."""
         self._activations.evict()
-        # After a burst of calls, the allocator would keep their memory, which lies between that of the entities.
-        if self._freed_memory.is_due(self._open_counts.total() * OPEN_CALL_BYTES):
-            trim_memory()
+        self._trim_after_burst()
         # After `graceful_shutdown_timeout_s`, an entity's next call moves it. That call may be waiting here already.
         if self._activations.is_replaced and self._plans.is_grace_period_over:
             self._activations.force_moves(self._waiting_for_order)
+
+    def _trim_after_burst(self) -> None:
+        """Returns the memory of a burst of calls to the system, because the allocator would keep it. The number of open
+        calls cannot show a burst, because most of its calls wait inside Ray."""
+        if self._calls_since_trim >= TRIM_AFTER_CALLS and not self._has_call_ended_since_tick:
+            self._calls_since_trim = 0
+            trim_memory()
+        self._has_call_ended_since_tick = False
 
     async def _evict_and_watch_loop(self) -> None:
         """Deactivates idle entities every second. Also warns if its own sleep ends over a second late, which shows that

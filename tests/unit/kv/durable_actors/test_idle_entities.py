@@ -8,7 +8,7 @@ import sys
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from statistics import median
 from unittest.mock import Mock
@@ -24,7 +24,7 @@ from raft_actors.kv.testing import ManualClock, memory_store
 from tests.campaigns.storage.memory import tracing
 from tests.support.kv.advised import warnings
 from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
-from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.waiters import LONG_S
 
 GATE = threading.Event()
 WORKING = threading.Event()
@@ -195,31 +195,25 @@ def test_an_entity_that_was_called_once_keeps_little_memory() -> None:
 def test_a_host_returns_memory_once_after_a_large_burst_of_calls(
     call_count: int, trim_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun: list[None] = []
-    gate: Future[None] = Future()
-
-    @kv.durable
-    class Waiter:
-        def __init__(self, _: str) -> None:
-            pass
-
-        async def wait(self) -> None:
-            begun.append(None)
-            await asyncio.wrap_future(gate)
-
+    """The calls come one by one, because Ray too shows a host only a few calls of a burst at a time."""
     trim_memory = Mock()
+    counts_after_ticks: list[int] = []
+    tick = host.Host._tick
+
+    def tick_and_count(self: host.Host) -> None:
+        tick(self)
+        counts_after_ticks.append(trim_memory.call_count)
+
+    monkeypatch.setattr(host.Host, "_tick", tick_and_count)
     monkeypatch.setattr(host, "trim_memory", trim_memory)
     monkeypatch.setattr(host, "TICK_S", 3600)  # so the host ticks only when the clock advances
     clock = ManualClock()
     with memory_store(clock=clock):
-        waiters = kv.entities(Waiter, "waiters", hosts=1)
-        calls = [waiters["ann"].wait.remote() for _ in range(call_count)]
-        until(lambda: len(begun) == call_count)
-        clock.advance(1)
-        assert trim_memory.call_count == 0
-        gate.set_result(None)
-        for call in calls:
-            call.result(LONG_S)
+        workers = kv.entities(Worker, "workers", hosts=1)
+        for _ in range(call_count):
+            workers["ann"].add.remote().result(LONG_S)
+        counts_after_ticks.clear()
         for _ in range(4):
             clock.advance(1)
-    assert trim_memory.call_count == trim_count
+    assert counts_after_ticks[0] == 0  # calls have ended just before this tick
+    assert set(counts_after_ticks[1:]) == {trim_count}
