@@ -8,7 +8,7 @@ existing states need that timer too. So the manifest lists the methods to which 
 1. A message to that method is already waiting. Nothing is sent, because the timer already runs.
 2. The state is of release 2.0.0 or earlier, whose manifest has no such list. Nothing is sent, and a warning is logged.
 3. The message has no timer name. Nothing is sent, and a warning is logged. Such a message may be meant only for new
-   states, like a welcome bonus for a new account.
+   states, like a welcome bonus for a new account. A later load decides again.
 4. A waiting timer has the same name, and calls another method that is not in the list either. So an ordinary call has
    set that timer, and it must not be replaced. A warning is logged, and a later load tries again.
 5. Otherwise the timer is set, in the commit that adds the method to the manifest's list.

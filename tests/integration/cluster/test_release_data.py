@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from raft_actors import kv
 from tests.support.cluster.world import shutting_down
@@ -32,6 +33,8 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
         guests.check(store)
         if release != "1.0.0":
             guests.check_learner(store)
+        if Version(release) >= Version("2.2.0"):
+            guests.check_diary(store)
         check(store, "snapshot/")
         check(store, "log/")
 

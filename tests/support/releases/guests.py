@@ -1,4 +1,4 @@
-"""What durable actors, Serve tasks and Optuna's journal keep in a store, and what has to be left of it."""
+"""What durable actors, entities, Serve tasks and Optuna's journal keep in a store, and what has to be left of it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from optuna import create_study, load_study
 from optuna.storages import JournalStorage
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.layout import BUNDLED_FORMAT, ActorKeys
 from raft_actors.optuna import JournalBackend
 from raft_actors.serve import TaskUnprocessable
 from tests.support.kv.tasks import App
@@ -60,7 +61,39 @@ def check_learner(store: kv.Client) -> None:
     assert state["episodes"] == {number: [number] for number in range(2_000)} | {7: [7, 10_000, 10_001]}
 
 
+DIARY_LINES = [f"line {number} " * 20 for number in range(300)]
+CENTURY_S = 100 * 365 * 86400
+
+
+@kv.durable(store=NAME)
+class Diary:
+    """An entity with a timer, and with the stored forms that came with 2.2.0: bundles, and a handle of its store."""
+
+    def __init__(self, _: str) -> None:
+        self.lines = kv.List[str]()
+
+    def begin(self) -> None:
+        self.lines.extend(DIARY_LINES)
+        self.store = kv.connect(NAME)
+        kv.send(self.write, "late", delay_s=CENTURY_S, timer="reminder")
+
+    def write(self, line: str) -> tuple[str, list[str]]:
+        self.lines.append(line)
+        return self.store.group, list(self.lines)
+
+
+def check_diary(store: kv.Client) -> None:
+    assert store.get(ActorKeys(".entities/diaries/ann").manifest)["format"] >= BUNDLED_FORMAT
+    assert [message.timer for message in kv.admin.list_messages(store, ".entities/diaries/")] == ["reminder"]
+    diaries = kv.entities(Diary, "diaries", hosts=1)
+    assert diaries.map("write", ["ann"], ["new"]) == [(NAME, [*DIARY_LINES, "new"])]
+    diaries.stop()
+
+
 def leave(store: kv.Client) -> None:
+    diaries = kv.entities(Diary, "diaries", hosts=1)
+    diaries.map("begin", ["ann"])
+    diaries.stop()
     Learner().step()
     ledger = Ledger()
     ledger.pay("first", "a", 5)

@@ -17,7 +17,7 @@ from raft_actors.application.host import ApplicationHost
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.entries import Command, Configuration, Noop
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys
 from raft_actors.kv.protocol.commands import ConditionKind, Opcode, decode_commit
 from raft_actors.kv.protocol.encoded import ITEM, SETTINGS, ValueKind
 from raft_actors.kv.protocol.names import NameKind
@@ -79,7 +79,7 @@ def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path:
         state = kv.read_durable(kv_store, key)
         return state | {"replay": list(state.get("replay", ()))}  # NumPy compares the arrays of a list, not of a deque
 
-    states = kv.list_durable(kv_store)
+    states = [state for state in kv.list_durable(kv_store) if not state.key.startswith(ENTITIES)]
     assert states
     for state in states:
         target = f".entities/{state.key}/heir"
