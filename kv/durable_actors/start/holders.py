@@ -21,12 +21,12 @@ import gc
 import inspect
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
-from typing import Any, Final, TypeAlias
-from weakref import WeakKeyDictionary
+from typing import Any, Final
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -44,13 +44,8 @@ immutable values (`can_be_replaced`)."""
 _THREAD: Final = "the thread"
 _RESOURCE: Final = "the resource in"
 _CALLBACK: Final = "a callback"
-
-_SharingPattern: TypeAlias = tuple[tuple[str, str], ...]
-"""The attribute and the type of each part to which something outside the state refers, as in (("limits", "dict"),)."""
-_HARMLESS_PATTERNS: Final[WeakKeyDictionary[type, set[_SharingPattern]]] = WeakKeyDictionary()
-"""For each class of entities, the patterns for which a search of this process has found no callback."""
-PATTERNS_MAX: Final = 100
-"""The most patterns that are kept for one class. A further pattern is searched at each load."""
+SLOW_SEARCH_S: Final = 0.1
+"""The CPU time from which a host warns of a search for callbacks."""
 
 
 class HolderSearch:
@@ -125,21 +120,16 @@ class HolderSearch:
         """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with the parts.
 
         Only a *shared* part, to which something outside the state refers, can have such a holder. Usually there is
-        none. But after `self.limits = DEFAULTS` every entity has one, and a search visits all entities of the host. So
-        a host does not repeat a search that has found nothing for the same class and the same `_SharingPattern`."""
+        none. But after `self.limits = DEFAULTS` every entity has one, and a search visits all entities of the host. The
+        result cannot be kept for the class, because `__init__` may register a callback for only some ids."""
         actor = self._live.actor
         shared_ids = _shared_ids(actor, created, parts, self._arguments) - in_place_ids
         if not shared_ids:
             return []
-        if not self._live.has_neighbours:
-            return _search_process(actor, created, parts, self._arguments, shared_ids)
-        harmless = _HARMLESS_PATTERNS.setdefault(type(actor), set())
-        pattern = _sharing_pattern(actor, created, shared_ids)
-        if pattern in harmless:
-            return []
+        began_s = time.thread_time()
         held_parts = _search_process(actor, created, parts, self._arguments, shared_ids)
-        if not held_parts and len(harmless) < PATTERNS_MAX:
-            harmless.add(pattern)
+        if self._live.has_neighbours and time.thread_time() - began_s >= SLOW_SEARCH_S:
+            _warn_of_slow_search(actor, created, shared_ids)
         return held_parts
 
     def _known_holders(self, saved: Container[str]) -> list[tuple[str, list[object]]]:
@@ -207,13 +197,15 @@ def _shared_ids(actor: object, created: dict[str, Any], parts: Mapping[int, Any]
     return referenced_ids
 
 
-def _sharing_pattern(actor: object, created: dict[str, Any], shared_ids: set[int]) -> _SharingPattern:
-    pattern = []
+def _warn_of_slow_search(actor: object, created: dict[str, Any], shared_ids: set[int]) -> None:
     for name, value in created.items():
-        for part_id, part in parts_of([value], actor).items():
-            if part_id in shared_ids:
-                pattern.append((name, type(part).__qualname__))
-    return tuple(sorted(pattern))
+        if not shared_ids.isdisjoint(parts_of([value], actor)):
+            warn_once(
+                "%s makes each load of an entity slow, because the value from __init__ shares objects with a global or "
+                "a library, so the load searches the host's whole memory for callbacks: let __init__ take a "
+                "copy.deepcopy of a global's plain data, or set the attribute to None and create the value in a method",
+                f"{type(actor).__name__}.{name}",
+            )
 
 
 def _search_process(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import os
 import re
 import threading
@@ -14,12 +15,12 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, patch
 
+import pandas as pd
 import pytest
 from ray.actor import exit_actor
 from ray.util.metrics import Metric
 
 from raft_actors import analysis, kv
-from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.collection_keys import PLANS, STATUSES
 from raft_actors.kv.durable_actors.commit import committer, staging
@@ -48,7 +49,7 @@ from raft_actors.kv.durable_actors.messages.stored import timer_key
 from raft_actors.kv.durable_actors.monitoring.metrics import COLLECTION_METRICS
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling import pool
-from raft_actors.kv.durable_actors.start import loading, starting
+from raft_actors.kv.durable_actors.start import holders, loading, starting
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import (
     DurableRig,
@@ -758,25 +759,30 @@ CALLBACKS: list[Any] = []
 class WithDefaults(Tally):
     def __init__(self, entity_id: str) -> None:
         super().__init__(entity_id)
-        self.limits = DEFAULTS
-        self.events: list[str] = []
-        if entity_id.startswith("subscriber"):
-            CALLBACKS.append(self.events.append)
+        self.limits = DEFAULTS if entity_id == "sharing" else copy.deepcopy(DEFAULTS)
+        self.value = pd.DataFrame({"a": [1]}) if entity_id == "with a frame" else None
+        if entity_id == "subscriber":
+            CALLBACKS.append(self.limits.update)
 
 
 @on_a_loop
-async def test_a_host_searches_its_process_once_for_a_harmless_global_and_still_finds_a_new_callback(
-    world: World, monkeypatch: pytest.MonkeyPatch
+async def test_a_harmless_global_of_one_entity_hides_no_callback_of_another(world: World) -> None:
+    await world.call(host := world.host(WithDefaults), "a", "add", entity_id="sharing")
+    with pytest.raises(kv.errors.DurableActorError, match="a callback share a dict"):
+        await world.call(host, "a", "add", entity_id="subscriber")
+
+
+@pytest.mark.parametrize(("entity_id", "attribute"), [("sharing", "limits"), ("with a frame", "value")])
+@on_a_loop
+async def test_a_slow_search_for_callbacks_warns_unless_its_advice_is_followed(
+    entity_id: str, attribute: str, world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    host = world.host(WithDefaults, idle_s=0)
-    await world.call(host, "first", "add")
-    monkeypatch.setattr(cpython, "all_objects", search := Mock(wraps=cpython.all_objects))
-    for entity_id in ("ann", "bob"):
-        await world.call(host, "a", "add", entity_id=entity_id)
-    search.assert_not_called()
-    for entity_id in ("subscriber 1", "subscriber 2"):
-        with pytest.raises(kv.errors.DurableActorError, match="a callback share a list"):
-            await world.call(host, "a", "add", entity_id=entity_id)
+    monkeypatch.setattr(holders, "SLOW_SEARCH_S", 0)
+    for call_id in ("creates", "loads"):
+        await world.call(world.host(WithDefaults), call_id, "grow", pd.DataFrame({"a": [1]}), entity_id="advised")
+    assert "makes each load" not in caplog.text
+    await world.call(world.host(WithDefaults), "a", "add", entity_id=entity_id)
+    assert re.findall(r"WithDefaults\.(\w+) makes each load", caplog.text) == [attribute]
 
 
 # -- group commits ----------------------------------------------------------------------------------------------------
