@@ -224,7 +224,7 @@ def _search_process(
     if not _find_callbacks(shared_ids, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
-    # Step 3. The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a
+    # Step 2. The rule for a deeper part: a callback is harmless if the attributes reach it, like a callback that a
     # library keeps inside its own object. If the part is a module's global, such as a random generator, every callback
     # is harmless.
     reached_ids = set(map(id, reachable(created.values(), actor)))

@@ -310,7 +310,7 @@ class LifeCycleWorld:
                 self._accounts.delete(entity)
             finally:
                 held.released.set()
-                held.ended.wait()
+                assert held.ended.wait(PATIENCE_S)
 
         answer = self._restart_during(held, self._errand(entity, []))
         if answer is not None:
