@@ -32,6 +32,7 @@ def test_the_scenario_covers_every_public_call(saw: dict[str, Any]) -> None:
     local = {"decode", "value_of", "version_of", "membership", "inspect_archive", "verify_archive", "delete_archive"}
     local |= {"durable", "once", "stale", "exclusive", "resumable", "enqueue"}  # these only declare a durable class
     local |= {"register_types", "send", "cancel_timer"}  # a message is part of its call's commit
+    local |= {"due_at"}  # only notes a time for the recorded run
     public = {
         f"{prefix}.{name}"
         for prefix, package in (("kv", kv), ("kv.admin", kv.admin))

@@ -319,7 +319,8 @@ def test_an_earlier_release_rejects_an_entity_with_bundles_and_leaves_it_intact(
     tmp_path: Path, old_python: Path
 ) -> None:
     def one_turn(python: Path | str) -> list[str]:
-        return subprocess.check_output([python, "-c", ONE_TURN], cwd=tmp_path, text=True).split()
+        # -E: an earlier test's Ray cluster keeps this checkout in PYTHONPATH, where it would hide the old release.
+        return subprocess.check_output([python, "-E", "-c", ONE_TURN], cwd=tmp_path, text=True).split()
 
     assert one_turn(old_python) == ["1", "1"]
     assert one_turn(sys.executable) == ["2", "2"]
