@@ -225,6 +225,9 @@ class TestAWaiter:
             waiting = threads.submit(api.run, api.store.queue("jobs").claim, timeout_s=LONG_S)
             until(lambda: store.queue("jobs").state().consumers == 1)
             reset_store()
+            # The producer shares the consumer's session, which a new store lacks. If the next claim overtook the put,
+            # the client would repeat the put, and then rightly report an unknown outcome.
+            until(lambda: store.queue("jobs").state().consumers == 1)
             store.queue("jobs").put("job")
             assert waiting.result(LONG_S / 2).value == "job"
 
