@@ -58,9 +58,9 @@ _CANCELLATIONS_AND_EXITS: Final = (asyncio.CancelledError, KeyboardInterrupt, Sy
 
 
 class DurableInstance(ObjectLifecycle):
-    """Runs the calls of one durable actor or entity. Thread-safe.
+    """Runs a durable object's methods, and commits their changes. Thread-safe.
 
-    The base class builds the object on which they run: `ready` returns the present `LiveObject`, and first builds one
+    The base class builds the user's object: `ready` returns the present `LiveObject`, and first builds one
     if there is none or it is discarded. The methods below pass these values along:
 
     - `call` tracks one run. `call.stage.has_run` says that its body has begun. A *part* of a call is some or all of its
