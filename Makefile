@@ -2,8 +2,7 @@
 # This file keeps to what a Mac has: GNU make 3.81, and BSD's tools.
 #
 # A target first installs missing dependencies into a virtual environment. A stamp file skips that step on later runs.
-# `make help` prints the `##@ Group` lines and the `target: ## Description. ## VARIABLE=example` lines of this file,
-# and the `## Description.` line above each campaign and benchmark.
+# `make help` prints the `##@ Group` lines and the `target: ## Description. ## VARIABLE=example` lines of this file.
 
 PYTHON ?= python3
 VENV   ?= .venv
@@ -13,7 +12,6 @@ ARGS   :=
 BASE   :=
 FILE   :=
 WITHOUT :=
-RIVALS :=
 PARTS  := lint-workflows test-macos test-platforms test-slow-clusters test-libraries test-pickles test-buckets
 
 COMMA  := ,
@@ -22,7 +20,6 @@ STAMP  := $(VENV)/.installed
 RUN    := $(BIN)/python -m
 PYTEST := $(RUN) pytest
 SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0
-CORES  := $$($(BIN)/python -c 'from raft_actors.system import cpu_count; print(cpu_count())')
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 # `$(call install,ENVIRONMENT,ARGUMENTS)` installs pinned packages. uv is several times as fast as pip, but does not read
@@ -30,9 +27,6 @@ PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 install = $(BIN)/uv pip install --quiet --python $1/bin/python --constraint $(CONSTRAINTS) $2 || { \
 	echo "uv has failed, so pip installs the packages instead ..." >&2; \
 	$(PIP) install 'pip>=25.1' && $(PIP) --python $1/bin/python install --no-compile --constraint $(CONSTRAINTS) $2; }
-
-# With NAME=chaos, `$(call command,campaign)` is the value of the variable `campaign.chaos`.
-command = $(or $($1.$(NAME)),$(error NAME='$(NAME)' is unknown to 'make $1'. 'make help' lists the names))
 
 # Many systems keep /tmp in memory, where durability cannot be tested.
 PYTEST_DEBUG_TEMPROOT ?= /var/tmp
@@ -79,7 +73,6 @@ build/python/.installed:
 
 help: ## Show this list.
 	@awk -F ' ## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
-		/^## / { text = substr($$0, 4); getline; split($$0, words, /[. ]/); printf "    NAME=%-21s %s\n", words[2], text } \
 		/^[a-z0-9-]+:.* ## / { sub(/:.*/, "", $$1); printf "  %-21s %s\n", $$1, $$2; if ($$3) printf "%26s%s\n", "", "variables: " $$3 }' Makefile
 	@printf '\nThe values shown are examples. Set a variable on the command line: make campaign NAME=chaos ARGS="--chaos 10"\n'
 
@@ -204,111 +197,18 @@ ON_MACOS := tests/unit/sockets tests/unit/peer/test_application_listener.py \
 test-macos: $(STAMP) ## Test sockets and a store on Linux, with macOS's calls imitated and Linux's hidden. ## ON_MACOS=tests/unit/storage
 	RAFT_ACTORS_TEST_AS_MACOS=1 $(PYTEST) -q -m 'not long' $(ON_MACOS) $(ARGS)
 
-##@ Long fault tests
+##@ Campaigns and benchmarks
 
-campaign: $(STAMP) ## Run the campaign NAME with the options ARGS.
-	$(call command,campaign) $(ARGS)
+campaign: $(STAMP) ## Run a long test under faults. Without NAME, list them. ## NAME=chaos ARGS=--chaos=10
+	set -f; $(RUN) tests.campaigns $(NAME) $(ARGS)
 
-## Simulate Raft clusters under random faults.
-campaign.sim = $(RUN) tests.simulation.sim run --workers $(CORES)
-## Simulate clusters that share an archive in a faulty bucket.
-campaign.sim-archives = $(RUN) tests.simulation.archives run --workers $(CORES)
-## Simulate a keeper among nodes that come, drain, die and return.
-campaign.sim-repairs = $(RUN) tests.simulation.repairs
-## Simulate the scenarios of the Ruaft and MIT Raft test suites, on all seeds.
-campaign.sim-catalogue = $(SIMULATE) tests/simulation/sim/test_catalogue.py
-## Test the storage layer with crashes, corruption, I/O errors and malformed input.
-campaign.storage = $(RUN) tests.campaigns.storage all
-## Compare durable classes with plain ones, on SCRIPTS=500 new random scripts.
-campaign.durable-differential = DIFFERENTIAL_SCRIPTS=$(or $(SCRIPTS),500) $(PYTEST) -q -n $(CORES) -o timeout=0 tests/unit/kv/durable_actors/test_differential.py
-## Run the unit tests with random pauses in their threads.
-campaign.races = $(PYTEST) -q -n 4 -p tests.support.races tests/unit
-## Insert known bugs into the code, one at a time, and check that each is caught.
-campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $(CORES)
-## Run the scenarios of the Ruaft and MIT Raft test suites on real actors.
-campaign.catalogue = $(RUN) tests.campaigns.catalogue
-## Inject random faults into real actors, and check that the history is linearizable.
-campaign.chaos = $(RUN) tests.campaigns.chaos
-## Check that a store without faults keeps its leader and does not grow.
-campaign.soak = $(RUN) tests.campaigns.soak
-## Check that a group shuts down during any fault, and leaves nothing behind.
-campaign.shutdowns = $(PYTEST) tests/integration/cluster/test_endings.py
-## Kill a member and delete its disk under load, and check that it is replaced.
-campaign.replace = $(RUN) tests.campaigns.replace
-## Damage and hang the disks of five stores under load, and check that their members are replaced.
-campaign.bad-disks = $(RUN) tests.campaigns.bad_disks
-## Kill a whole Ray cluster, delete its disks, and restore from the archive.
-campaign.lost-clusters = $(RUN) tests.campaigns.lost_clusters
-## Test the archive with cloned disks, retried restores and missing objects.
-campaign.archive-accidents = $(RUN) tests.campaigns.archive_accidents
-## Kill and pause durable actors, and check that each call applies once.
-campaign.durable-actors = $(RUN) tests.campaigns.durable_actors
-## Kill the hosts of 1,000 accounts and the leader, and check that each transfer and timer applies once.
-campaign.entities = $(RUN) tests.campaigns.entities
-## Overlap calls, deletions, deployments and faults of entities in memory, and compare with a plain model.
-campaign.life-cycle = $(RUN) tests.campaigns.life_cycle --workers $(CORES)
-## Partition the network between hosts (needs root, iproute2, nftables).
-campaign.netns-chaos = $(RUN) tests.campaigns.netns chaos
-## Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).
-campaign.netns-head = $(RUN) tests.campaigns.netns head
-## Drain and kill worker nodes under Ray's autoscaler (needs root, iproute2).
-campaign.churn = $(RUN) tests.campaigns.churn
-## Drain and kill the nodes of entities' hosts under Ray's autoscaler (needs root, iproute2).
-campaign.host-churn = $(RUN) tests.campaigns.churn.hosts
-## Cut the power of an ext4 file system on a loop device (needs root).
-campaign.power-cuts = $(RUN) tests.campaigns.power_cuts
-## Fill the disks of three members, and check that the store recovers (needs root).
-campaign.full-disks = $(RUN) tests.campaigns.full_disks
+bench: $(STAMP) ## Run a benchmark, by default `rivals`. NAME=--help lists them. ## NAME=entities BASE=main ARGS=--turns=3
+	$(RUN) tests.benchmarks $(or $(NAME),rivals) $(if $(BASE),--base $(BASE)) $(ARGS)
 
-##@ Benchmarks
-
-bench: NAME = rivals
-bench: $(if $(filter capacity large-%,$(NAME)),build/libraries/.extras)
-bench: $(STAMP) $(if $(filter serve,$(NAME)),build/libraries/.celery) $(if $(filter entities,$(NAME)),build/restate/.installed) $(if $(RIVALS),build/rivals/.installed) ## Run the benchmark NAME with the options ARGS.
-	$(call command,bench) $(ARGS)
-
-## Compare the store with a plain Ray actor, etcd, redis and PySyncObj (the default).
-bench.rivals = $(RUN) tests.benchmarks rivals
-## Compare the working tree with BASE, a commit or a folder with a checkout (default: HEAD~1).
-bench.against = $(RUN) tests.benchmarks against $(if $(BASE),--base $(BASE))
-## Compare locks, watches, leases and queues with their alternatives.
-bench.coordination = $(RUN) tests.benchmarks coordination
-## Measure the cost of archiving to a local S3 server. ARGS=--day-only: only a day of small puts. Takes BASE.
-bench.archive = $(RUN) tests.benchmarks archive $(if $(BASE),--base $(BASE))
-## Compare durable actors with a plain actor and checkpoints. Takes BASE. RIVALS=1: instead with Restate, DBOS and Redis.
-bench.durable-actors = $(if $(RIVALS),$(WITH_RIVALS) $(RUN) tests.benchmarks durable-rivals,$(RUN) tests.benchmarks durable-actors $(if $(BASE),--base $(BASE)))
-## Compare entities with durable actors and Restate, and time a host's start among 100,000 entities. Takes BASE.
-bench.entities = PATH="$$PWD/build/restate/bin:$$PATH" PYTHONPATH="$$PWD/build/restate/python" \
-	$(RUN) tests.benchmarks entities $(if $(BASE),--base $(BASE))
-## Count the agent sessions that fit into 1 GiB, and measure their cost. ARGS=--sessions=FILE: your own. Takes BASE.
-bench.capacity = $(WITH_AGENTS) tests.benchmarks capacity $(if $(BASE),--base $(BASE))
-## Store a million sessions on one member, and restart it. ARGS=--count=50000: fewer.
-bench.large-restart = $(WITH_AGENTS) tests.benchmarks large-restart
-## Store 2 GiB of sessions on three members, and replace one under load. ARGS=--gib=0.2: less.
-bench.large-replace = $(WITH_AGENTS) tests.benchmarks large-replace
-## Compare Serve task throughput with Ray's Celery adapter on redis.
-bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
-## Measure the time from killing the leader to the next acknowledged write.
-bench.failover = $(RUN) tests.benchmarks failover
-## Compare the CPU use of an idle store with that of six empty Ray actors.
-bench.idle = $(RUN) tests.benchmarks idle
-## Measure a put and an entity's call beside one busy process for each core. Takes BASE.
-bench.busy = $(RUN) tests.benchmarks busy $(if $(BASE),--base $(BASE))
-## Measure the CPU time of each step of a put and a get, without Ray. Takes BASE.
-bench.micro = $(RUN) tests.benchmarks micro $(if $(BASE),--base $(BASE))
-## Measure loading, checking and reporting large runs. ARGS=--ten-million: one run of that size. Takes BASE.
-bench.analysis = $(RUN) tests.benchmarks analysis $(if $(BASE),--base $(BASE))
-## Compare `raft-kv bench --simulate` with Ray. A short trial: ARGS="--kills=10 --seconds=2 --seeds=2".
-bench.simulation = $(RUN) tests.benchmarks simulation
-## Measure and profile the speed of the tests' simulation.
-bench.sim = $(RUN) tests.simulation.sim speed --rounds 3
-
+# tests/benchmarks/installs.py says which benchmark needs which of the next three.
 build/libraries/.celery: build/libraries/.extras
 	$(call install,build/libraries,--constraint tests/integration/libraries/constraints.txt celery redis)
 	touch $@
-
-WITH_AGENTS = DO_NOT_TRACK=1 build/libraries/bin/python -m
-WITH_RIVALS = PATH="$$PWD/build/rivals/servers/bin:$$PATH" PYTHONPATH="$$PWD/build/rivals/python"
 
 # Needs micromamba. Restate's npm package has an install script that reports to its makers, so scripts are off.
 # Its launcher would leave the server running after a SIGTERM, so the link leads to the server itself.
@@ -316,7 +216,7 @@ build/rivals/.installed: tests/benchmarks/durable/rivals/requirements.txt constr
 	rm -rf $(@D)
 	micromamba create --yes --quiet --prefix "$$PWD/$(@D)/postgres" --channel conda-forge postgresql=18.6
 	micromamba create --yes --quiet --prefix "$$PWD/$(@D)/servers" --channel conda-forge redis-server=8.8.0 nodejs=22
-	$(WITH_RIVALS) npm install --silent --ignore-scripts --prefix "$$PWD/$(@D)" @restatedev/restate-server@1.8.1
+	PATH="$$PWD/$(@D)/servers/bin:$$PATH" npm install --silent --ignore-scripts --prefix "$$PWD/$(@D)" @restatedev/restate-server@1.8.1
 	cd $(@D)/servers/bin && ln -s ../../node_modules/@restatedev/restate-server-*/bin/restate-server .
 	$(PIP) install --target $(@D)/python --constraint constraints.txt --requirement $<
 	touch $@

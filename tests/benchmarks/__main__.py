@@ -7,6 +7,8 @@ A missed target is only printed. The exit code is 1 if a write was lost, and 2 i
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -50,6 +52,7 @@ from tests.benchmarks.entities.comparison import (
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
+from tests.benchmarks.installs import INSTALLS, install_and_restart
 from tests.benchmarks.large_runs import OPERATIONS, TEN_MILLION, run_large_runs, run_once, target_rows
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.micro import run_micro
@@ -66,9 +69,13 @@ EXTENT: Final = simulated.Extent()
 FAULTS_SHOWN: Final = 20
 
 
-@click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"]})
-def main() -> None:
+@click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"], "terminal_width": 120})
+@click.option("--no-install", is_flag=True, help="Install nothing into build/: use this Python and this PATH.")
+@click.pass_context
+def main(context: click.Context, /, no_install: bool) -> None:
     """Measure the store on this machine."""
+    if context.invoked_subcommand in INSTALLS and not no_install:
+        install_and_restart(INSTALLS[context.invoked_subcommand], sys.argv[1:])
     busy_cores()
 
 
@@ -198,10 +205,7 @@ def durable_actors(base: str | None, resume: bool, shapes: Sequence[str], **size
 @main.command("durable-rivals", cls=Question)
 @_turn_options(list(COUNTER_SHAPES))
 def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
-    """A durable counter beside Restate, DBOS and an actor that writes to Redis, in turns; about 4 minutes.
-
-    `make bench NAME=durable-actors RIVALS=1` installs the rivals, and runs this command.
-    """
+    """A durable counter beside Restate, DBOS and an actor that writes to Redis, in turns; about 4 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
     chosen = in_table_order(shapes or COUNTER_SHAPES)
     run = run_counters(chosen, Size(**size), _say)
@@ -216,10 +220,7 @@ def durable_rivals(shapes: Sequence[str], **size: Any) -> None:
     "--sleeping", "keys", default=100_000, show_default=True, type=click.IntRange(1), help="Entities with a timer."
 )
 def entities(base: str | None, shapes: Sequence[str], **size: Any) -> None:
-    """The memory, speed, quota and start of entities, beside durable actors and Restate, in turns.
-
-    `make bench NAME=entities` installs Restate, and runs this command.
-    """
+    """The memory, speed, quota and start of entities, beside durable actors and Restate, in turns."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = [part for part in PARTS if part in (shapes or PARTS)]
     run = run_entities(base, chosen, Size(**size), _say)
@@ -344,6 +345,23 @@ def simulation(shapes: Sequence[str], **extent: Any) -> None:
     tables = (_text(rows(run.results)) for rows in (simulated.speed_rows, simulated.kill_rows, simulated.sweep_rows))
     click.echo("\n\n".join(["", *filter(None, [*tables, simulated.fit_advice(run.results)]), run.conditions]))
     _keep("simulation", run, chosen)
+
+
+@main.command(cls=Question)
+@click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
+@click.option("--count", default=500, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
+def serve(turns: int, count: int) -> None:
+    """Serve's task consumers on the store, beside Ray's Celery adapter on redis, in turns; about 4 minutes."""
+    from tests.benchmarks.serve_tasks import run_serve  # needs Serve and Celery
+
+    run_serve(turns, count)
+
+
+@main.command(cls=Question)
+@click.option("--rounds", default=3, show_default=True, type=click.IntRange(1))
+def sim(rounds: int) -> None:
+    """The speed and the profile of the tests' simulation."""
+    subprocess.run([sys.executable, "-m", "tests.simulation.sim", "speed", f"--rounds={rounds}"], check=True)
 
 
 @contextmanager

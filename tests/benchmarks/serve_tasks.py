@@ -26,7 +26,7 @@ from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
-from tests.benchmarks.figures import Figure, busy_cores, machine, median_ratio, table
+from tests.benchmarks.figures import Figure, machine, median_ratio, table
 from tests.benchmarks.rivals import redis_server
 from tests.benchmarks.rivals.interface import program_version
 from tests.benchmarks.stores import fresh_store
@@ -140,13 +140,9 @@ def figures(rates: dict[str, dict[str, list[float]]]) -> Iterator[Figure]:
                 yield Figure(name=f"    {OURS} / that", value=median_ratio(by_side[OURS], values))
 
 
-@click.command(help=__doc__)
-@click.option("--turns", default=5, show_default=True, type=click.IntRange(1))
-@click.option("--count", default=500, show_default=True, type=click.IntRange(1), help="Tasks of one turn and shape.")
-def main(turns: int, count: int) -> None:
+def run_serve(turns: int, count: int) -> None:
     if shutil.which("redis-server") is None:
         raise click.ClickException("redis is missing: apt-get install redis-server")
-    busy_cores()
     with ExitStack() as running:
         directory = fresh_directory("serve")
         running.callback(shutil.rmtree, directory)
@@ -165,7 +161,3 @@ def main(turns: int, count: int) -> None:
         click.echo(
             f"{table(list(figures(rates)))}\n\n{', '.join(machine(directory, ray.__version__).values())}, {versions}"
         )
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Tests a store whose three ext4 disks of 108 MiB fill up: `python -m tests.campaigns.full_disks`.
 
-Needs root and loop devices; without them it says what is missing and does nothing. The mounts belong to a case's
+Needs root and loop devices; without them it says what is missing, and exits with 2. The mounts belong to a case's
 process and its children, and go with them.
 """
 
@@ -18,14 +18,14 @@ DEADLINE_S: Final = 1800.0
 
 
 def main() -> int:
-    """0: nothing was found, or no case can run here; 1: something was found; 130: interrupted."""
+    """0: nothing was found; 1: something was; 2: the campaign cannot run here; 130: interrupted."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.full_disks", description=__doc__)
     parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
     Options.add_to(parser)
     parsed = parser.parse_args()
     if (reason := obstacle()) is not None:
-        print(f"full-disks: skipped: {reason.replace('real power cuts', 'small disks')}")
-        return 0
+        print(f"full-disks cannot run here: {reason.replace('real power cuts', 'small disks')}", file=sys.stderr)
+        return 2
     return run_cases(
         "full-disks",
         parsed.case or list(CASES),

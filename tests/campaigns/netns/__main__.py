@@ -22,7 +22,7 @@ RECONNECT_S: Final = 300.0
 
 
 def main() -> int:
-    """0: nothing was found, or no such hosts can be had here, which is said; 1: something; 130: interrupted."""
+    """0: nothing was found; 1: something was; 2: the campaign cannot run here; 130: interrupted."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.netns", description=(__doc__ or "").splitlines()[0]
     )
@@ -31,8 +31,8 @@ def main() -> int:
     add_options(parser, MINUTES)
     parsed = parser.parse_args()
     if why := missing():
-        print(f"skipped: {why}", file=sys.stderr)
-        return 0
+        print(f"netns-{parsed.what} cannot run here: {why}", file=sys.stderr)
+        return 2
     if parsed.what == "head":
         return run_cases(
             "netns-head",

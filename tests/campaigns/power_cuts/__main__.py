@@ -1,6 +1,6 @@
 """Tests the log under power cuts of real ext4 file systems: `python -m tests.campaigns.power_cuts`.
 
-Needs root, ext4 and loop devices. Without them it says what is missing, writes no result, and exits with 0.
+Needs root, ext4 and loop devices. Without them it says what is missing, writes no result, and exits with 2.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ UNIT_DEADLINE_S: Final = 300
 
 
 def main() -> int:
-    """0: nothing found, or not possible here; 1: something found; 130: interrupted."""
+    """0: nothing was found; 1: something was; 2: the campaign cannot run here; 130: interrupted."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.power_cuts", description=__doc__)
     parser.add_argument("--cuts", type=int, default=CUTS, metavar="N", help=f"in all (default {CUTS})")
     parser.add_argument("--image", type=int, metavar="N", help="only this one, --cuts times; nothing is recorded")
@@ -32,8 +32,8 @@ def main() -> int:
     parsed = parser.parse_args()
     reason = obstacle()
     if reason is not None:
-        print(f"power-cuts: skipped: {reason}")
-        return 0
+        print(f"power-cuts cannot run here: {reason}", file=sys.stderr)
+        return 2
     options = Options.of(parsed)
     if parsed.image is None:
         first, cuts_per_image, units = 0, CUTS_PER_IMAGE, -(-parsed.cuts // CUTS_PER_IMAGE)

@@ -142,18 +142,12 @@ class TestWithoutADisk:
         monkeypatch.setattr(subprocess, "run", lambda *_, **__: answer)
         assert rejection in (disk.obstacle() or "")
 
-    def test_the_campaign_is_skipped_and_says_why(self, tmp_path: Path) -> None:
-        ended = command_line("--cuts", "10", PATH=str(tmp_path))
-        assert ended.returncode == 0
-        assert ended.stdout.startswith("power-cuts: skipped: real power cuts need ")
 
-
-def command_line(*arguments: str, **around: str) -> subprocess.CompletedProcess[str]:
+def command_line(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "tests.campaigns.power_cuts", *arguments],
         check=False,
         cwd=ROOT,
-        env={**os.environ, **around},
         capture_output=True,
         text=True,
         timeout=60,

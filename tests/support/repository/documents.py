@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv.cli.main import cli as raft_kv
+from tests.campaigns.__main__ import CAMPAIGNS
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "findings" / "README.md"])
@@ -73,11 +74,13 @@ def commands_of(program: str) -> frozenset[str]:
 
 
 def missing_commands(document: Path) -> list[str]:
+    from tests.benchmarks.__main__ import main as benchmarks  # takes a second
+
     missing = []
     for script, program, _options, command in PROGRAM.findall("\n".join(CODE.findall(document.read_text()))):
         if not ((ROOT / script).is_file() if script else command in commands_of(program)):
             missing.append(script or f"{program} {command}")
-    for target, name in re.findall(r"make (campaign|bench) NAME=([\w-]+)", document.read_text()):
-        if f"\n{target}.{name} = " not in (ROOT / "Makefile").read_text():
+    for target, name in re.findall(r"make (campaign|bench) NAME=(\w[\w-]*)", document.read_text()):
+        if name not in (CAMPAIGNS if target == "campaign" else benchmarks.commands):
             missing.append(f"make {target} NAME={name}")
     return missing
