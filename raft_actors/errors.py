@@ -313,7 +313,8 @@ class HeadUnreachable(ServiceUnavailable):
 
 
 class Overloaded(ServiceUnavailable):
-    """Too many operations are already waiting, or the members' results differ and no majority agrees.
+    """Too many operations are already waiting, a write has waited too long for earlier writes of its key, or the
+    members' results differ and no majority agrees.
 
     What to do: Send fewer operations at a time. If the message says "not deterministic", follow its advice instead.
     """

@@ -11,8 +11,8 @@ Most requests are built with positional arguments, in this order:
 
 `op` names the operation, and `data` is the encoded command or query. `read` is the consistency of a read, and None for
 a write. `row(*known)` and `measure(result)` give the columns of a recorded run (history_rows.py). `keys` are the keys
-that a write affects. Of the keyword arguments, `is_urgent` lets a write go ahead of others, `is_exempt` lets it pass a
-full log or disk, and `count` is the most keys or items that the request touches.
+whose writes keep their order. Of the keyword arguments, `is_urgent` lets a write go ahead of others, `is_exempt` lets
+it pass a full log or disk, and `count` is the most keys or items that the request touches.
 """
 
 from __future__ import annotations
@@ -109,6 +109,9 @@ class StoreRequest(Request[T]):
     known: tuple[Any, ...] = ()
     measure: Callable[[bytes], Row] = rows.no_columns
     keys: Collection[str] = ()
+    is_prefix: bool = False
+    changed: Collection[str] = ()
+    """The keys that a commit writes or deletes, in the order of its result."""
     is_urgent: bool = False
     is_exempt: bool = False
     count: int = 1
@@ -277,9 +280,16 @@ class Requests:
         after, newest = (None, None) if before is None else (before.last, before.newest)
         data = commands.encode_delete_prefix(prefix, after, newest, limits=self.limits)
         columns = partial(rows.prefix_columns, prefix, after)
-        decode = results.decode_prefix_deleted
         return StoreRequest(
-            "delete_prefix", data, decode, row=columns, measure=columns, is_exempt=True, count=CALL_KEYS_MAX
+            "delete_prefix",
+            data,
+            results.decode_prefix_deleted,
+            row=columns,
+            measure=columns,
+            keys=(prefix,),
+            is_prefix=True,
+            is_exempt=True,
+            count=CALL_KEYS_MAX,
         )
 
     def count_keys(self, prefix: str, consistency: Consistency | None) -> StoreRequest[int]:
@@ -317,9 +327,8 @@ class Requests:
         return StoreRequest("quota", bytes((Opcode.QUOTA,)), results.decode_quota, "linearizable")
 
     def set_quota(self, state_bytes_max: int) -> StoreRequest[Quota]:
-        return StoreRequest(
-            "set_quota", commands.encode_quota(plain(state_bytes_max)), results.decode_quota, is_exempt=True
-        )
+        data, keys = commands.encode_quota(plain(state_bytes_max)), (_order_key("quota"),)
+        return StoreRequest("set_quota", data, results.decode_quota, keys=keys, is_exempt=True)
 
     def flush(self) -> StoreRequest[None]:
         return _Flush(FlushRequest.op, FlushRequest.data, FlushRequest.decode, "linearizable")
@@ -380,19 +389,24 @@ class Requests:
         lease, and `ttls_ms` to its time to live."""
         data = commands.encode_commit(conditions, then, otherwise, leases=leases, ttls_ms=ttls_ms, limits=self.limits)
         versions, count = dict(found), len(conditions) + len(then) + len(otherwise)
+        changed = (*then, *otherwise)
+        keys = list(changed)
         for kind, key, operand in conditions:
+            keys.append(key)
             if kind is ConditionKind.VERSION_IS:
                 versions[key] = operand
             elif kind is ConditionKind.RANGE_IS:
                 count += operand.key_count
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
         record = rows.CommitRecord(versions, then, otherwise, bool(leases), decode, bool(ttls_ms))
-        if then or otherwise:
-            request = StoreRequest("commit", data, decode, None, record.asked, (), record.answered, (*then, *otherwise))
-            request.count = count
+        if changed:
+            request = StoreRequest("commit", data, decode, None, record.asked, (), record.answered, keys)
+            request.changed, request.count = changed, count
             request.is_exempt = not (any(then.values()) or any(otherwise.values()))  # it only deletes
             return request
-        return StoreRequest("compare", data, decode, "linearizable", record.asked, measure=record.answered, count=count)
+        return StoreRequest(
+            "compare", data, decode, "linearizable", record.asked, (), record.answered, keys, count=count
+        )
 
     def read_at(
         self, point: int | None, read: StoreRequest[T], conditions: Sequence[tuple[ConditionKind, str, Any]]
@@ -428,7 +442,8 @@ class Requests:
         further = [self.add(key, amount) for key, amount in adds.items()], acks, enqueues
         command = Transact(commit.data, *([each.data for each in kind] for kind in further))
         command = command._replace(dequeues=list(map(queue_commands.encode_dequeue, dequeues)))
-        decode = partial(transactions.decode_transacted, changed=commit.keys, counters=tuple(adds))
+        decode = partial(transactions.decode_transacted, changed=commit.changed, counters=tuple(adds))
+        queues = [key for each in enqueues for key in each.keys] + [_order_key("queue", each.name) for each in dequeues]
         record = rows.TransactRecord(commit.row, commit.measure, tuple(adds), decode)
         return StoreRequest(
             "commit",
@@ -436,9 +451,9 @@ class Requests:
             lambda result: decode(result)[0],
             row=record.asked,
             measure=record.answered,
-            is_exempt=(commit.is_exempt or not commit.keys) and not adds and not enqueues,  # it only removes
+            is_exempt=(commit.is_exempt or not commit.changed) and not adds and not enqueues,  # it only removes
             count=commit.count + len(dequeues) + sum(each.count for kind in further for each in kind),
-            keys=(*commit.keys, *adds),
+            keys=(*commit.keys, *adds, *queues),
         )
 
     def count(self, key: str) -> StoreRequest[int]:
@@ -467,13 +482,16 @@ class Requests:
     def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
         """Request to change the settings of a name. Its `count`, like that of `forget`, is the number of waiters that
         the change may admit."""
-        data = names.encode_configure(kind, name, changes)
-        return StoreRequest("configure", data, results.decode_number, count=RESERVATIONS_MAX).about(name)
+        data, keys = names.encode_configure(kind, name, changes), (_order_key("settings", name),)
+        return StoreRequest("configure", data, results.decode_number, keys=keys, count=RESERVATIONS_MAX).about(name)
 
     def forget(self, kind: NameKind, name: str) -> StoreRequest[bool]:
         """Request to remove the settings of a name. Its result says whether there were any."""
-        data = names.encode_forget(kind, name)
-        return StoreRequest("forget", data, results.decode_removed, is_exempt=True, count=RESERVATIONS_MAX).about(name)
+        data, keys = names.encode_forget(kind, name), (_order_key("settings", name),)
+        request = StoreRequest(
+            "forget", data, results.decode_removed, keys=keys, is_exempt=True, count=RESERVATIONS_MAX
+        )
+        return request.about(name)
 
     def names(self, kind: NameKind, prefix: str, start_after: str, limit: int) -> StoreRequest[list[Named]]:
         query = names.encode_names_query(kind, plain(prefix), start_after, limit)
@@ -579,7 +597,8 @@ class Requests:
         """Request to append items. Its result is the number that were added."""
         data, count = queue_commands.encode_enqueue(enqueue, limits=self.limits), len(enqueue.items)
         is_exempt = enqueue.is_forced or not count
-        request = StoreRequest("enqueue", data, results.decode_number, is_exempt=is_exempt, count=count or 1)
+        keys = (_order_key("queue", enqueue.name),) if count else ()
+        request = StoreRequest("enqueue", data, results.decode_number, keys=keys, is_exempt=is_exempt, count=count or 1)
         return request.about(enqueue.name, rows.enqueue_columns if count else None)
 
     def claim(self, claim: ClaimItems, acked_count: int) -> StoreRequest[Granted | None]:
@@ -748,6 +767,12 @@ def key_ttl_ms(ttl_s: float) -> int:
     """Converts a key's time to live to milliseconds, rounded up. Raises `InvalidArgument`."""
     ttl_s = KEY_TTL("ttl_s", ttl_s)
     return math.ceil(ttl_s * 1000)
+
+
+def _order_key(what: str, name: str | bytes = "") -> str:
+    """Returns a key that keeps in order the writes of something that is not a key, such as a queue. It never leaves the
+    client. If a user has the same key, some writes merely wait for each other."""
+    return f"\0{what} {name!r}"
 
 
 def _notifying_lease(

@@ -263,7 +263,7 @@ class ClientEngine:
         """End the operation with an error. If no operation of its batch has time left, end them all and give it up."""
         batch = operation.batch
         if batch is None:
-            self._pending[operation.kind].waiting.remove(operation)
+            self._pending[operation.kind].remove(operation)
             timed_out = [operation]
         elif now_ms < batch.last_deadline_ms:
             timed_out = [operation]  # the batch continues for its other operations
@@ -481,6 +481,7 @@ class ClientEngine:
         batch = PendingBatch(next(self._numbers), kind, operations, last_deadline_ms)
         for operation in operations:
             operation.batch = batch
+        self._pending[kind].track(batch)
         return batch
 
     def _call(self, kind: OperationKind, member_id: MemberId, batch: PendingBatch | None, now_ms: int) -> ServerCall:
@@ -644,8 +645,7 @@ class ClientEngine:
         """
         self._barrier_until_ms = now_ms
         for pending in self._pending.values():
-            self._end([(operation, error_of(operation)) for operation in pending.waiting], None)
-            pending.waiting.clear()
+            self._end([(operation, error_of(operation)) for operation in pending.take_unsent()], None)
             for batch in tuple(pending.again):
                 self._end([(operation, error_of(operation)) for operation in batch.operations], batch)
                 self._finish(batch)

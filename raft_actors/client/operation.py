@@ -213,7 +213,10 @@ class Request(Generic[T]):
     is_exempt = False
     """Whether a write is accepted when the log or the disk is full, because it can free space."""
     keys: Collection[str] = ()
-    """The keys that a write affects. A write does not overtake an earlier write of the same key in another class."""
+    """The keys that a write changes or compares. Writes with a key in common keep their order (pending_operations.py).
+    An urgent write has none."""
+    is_prefix = False
+    """Whether each of `keys` stands for every key that begins with it."""
     count = 1
     """The maximum number of keys or items that the request touches. The sum of these counts limits the size of batches
     and log entries, so that applying one never blocks a server for long."""
@@ -286,8 +289,11 @@ class Operation:
     """The maximum number of keys or items that the operation touches (`Request.count`)."""
     is_exempt: bool = False
     keys: Collection[str] = ()
+    is_prefix: bool = False
     generation: SameGeneration | None = None
-    """`is_exempt`, `keys` and `generation` come from the `Request`. For a flush, the engine sets `generation`."""
+    """The last four fields come from the `Request`. For a flush, the engine sets `generation`."""
+    was_held_back: bool = False
+    """Whether the write has had to wait for an earlier write of its key."""
     outcome: Result | None = None
     """The outcome given to `waiter`. Written by the sender."""
     number: int = 0

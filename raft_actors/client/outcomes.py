@@ -144,6 +144,12 @@ def deadline_passed(
     if in_doubt:
         sentence = f"the operation was not accepted {within} and nothing happened, because {InDoubt.why}"
         return _failed(Overloaded, operation, f"{sentence}; {InDoubt.advice}")
+    if batch is None and leader_known and operation.was_held_back:
+        sentence = (
+            f"the write was not accepted {within} and nothing happened, because it waited for this process's earlier "
+            "writes of the same key: try again, raise timeout_s, or check with `raft-kv status` that the leader answers"
+        )
+        return _failed(Overloaded, operation, sentence)
     # If the operation was never sent although the leader is known, then it has waited behind other operations.
     is_overloaded = leader_known if batch is None else batch.overloaded
     if is_overloaded:

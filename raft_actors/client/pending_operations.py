@@ -6,13 +6,18 @@ for writes, one for linearizable reads, and so on.
 
 A write's *class* says how full a disk may be before the write is rejected. A batch holds one class only, so that a
 delete is not rejected together with a put.
+
+Writes of one key keep their order. The group applies a batch in order, but two batches in either order, because the
+first may be lost and sent again. So a write is *held back* while its key is in an unfinished batch, or belongs to an
+earlier write that is held back. Writes of other keys pass it.
 """
 
 from __future__ import annotations
 
 import random
 from collections import defaultdict, deque
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
+from operator import attrgetter
 from typing import Final
 
 from raft_actors.client.limits import ClientLimits
@@ -25,6 +30,42 @@ SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10
 """Deadlines in one batch differ by at most a second or a tenth of the shortest timeout, whichever is more. A batch is
 retried until its last deadline, and must not apply a write long after its caller gave up."""
+
+
+class _Keys:
+    """The keys that some writes name. A prefix stands for every key that begins with it."""
+
+    def __init__(self) -> None:
+        self._keys: set[str] = set()
+        """Includes the prefixes."""
+        self._prefixes: set[str] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self._keys)
+
+    def add(self, operations: Iterable[Operation]) -> None:
+        for operation in operations:
+            self._keys.update(operation.keys)
+            if operation.is_prefix:
+                self._prefixes.update(operation.keys)
+
+    def remove(self, operations: Iterable[Operation]) -> None:
+        keys = [key for operation in operations for key in operation.keys]
+        self._keys.difference_update(keys)
+        self._prefixes.intersection_update(self._keys)
+
+    def overlaps(self, operation: Operation) -> bool:
+        """Whether the operation names one of these keys."""
+        return (
+            not self._keys.isdisjoint(operation.keys)
+            or (bool(self._prefixes) and _has_prefix(operation.keys, self._prefixes))
+            or (operation.is_prefix and _has_prefix(self._keys, operation.keys))
+        )
+
+
+def _has_prefix(keys: Iterable[str], prefixes: Iterable[str]) -> bool:
+    beginnings = tuple(prefixes)
+    return any(key.startswith(beginnings) for key in keys)
 
 
 class PendingOperations:
@@ -40,7 +81,12 @@ class PendingOperations:
         )
         """The open calls to each server."""
         self.waiting: deque[Operation] = deque()
-        """Unsent operations, in order of arrival."""
+        """Unsent operations, in order of arrival, without those that `cut` has held back."""
+        self._held: list[Operation] = []
+        """Writes that are held back. Empty unless a batch is unfinished."""
+        self._held_keys = _Keys()
+        self._unfinished_keys = _Keys()
+        """The keys of the unfinished batches of writes. No key is in two of them."""
         self.again: list[PendingBatch] = []
         """Batches that need a retry."""
         self._limits = limits
@@ -72,60 +118,101 @@ class PendingOperations:
     def expect(self, answered_count: int, until_ms: int) -> None:
         """Expect more operations from the callers that were just answered. A single caller is not waited for."""
         if answered_count > 1:
-            self.expected_count = min(len(self.waiting) + answered_count, self._limits.batch_count_max)
+            queued_count = len(self.waiting) + len(self._held)
+            self.expected_count = min(queued_count + answered_count, self._limits.batch_count_max)
             self.expected_until_ms = until_ms
 
     def retry(self, batch: PendingBatch) -> None:
         """Queue the batch for a retry, if it needs one."""
         if batch.needs_attempt and batch not in self.again:
             self.again.append(batch)
-            self.again.sort(key=lambda each: each.number)  # two writes of one key must keep their order
+            self.again.sort(key=lambda each: each.number)
+
+    def track(self, batch: PendingBatch) -> None:
+        """Hold back the later writes of a new batch's keys, until `forget`."""
+        if self.kind is OperationKind.COMMAND:
+            self._unfinished_keys.add(batch.operations)
 
     def forget(self, batch: PendingBatch) -> None:
-        """Remove an ended batch from the retry queue."""
+        """Remove an ended batch from the retry queue, and release the writes that it has held back."""
         if batch in self.again:
             self.again.remove(batch)
+        self._unfinished_keys.remove(batch.operations)
+        if self._held and any(map(self._held_keys.overlaps, batch.operations)):
+            self._release_held()
+
+    def remove(self, operation: Operation) -> None:
+        """Remove an unsent operation."""
+        self._release_held()  # later writes may have waited only for this one
+        self.waiting.remove(operation)
 
     def withdraw(self, operations: Container[Operation]) -> None:
+        """Remove those of the operations that are in this queue."""
+        self._release_held()
         if self.waiting:
             self.waiting = deque([operation for operation in self.waiting if operation not in operations])
 
+    def take_unsent(self) -> list[Operation]:
+        """Remove all unsent operations, and return them."""
+        self._release_held()
+        unsent, self.waiting = list(self.waiting), deque()
+        return unsent
+
+    def _release_held(self) -> None:
+        """Return all held writes to their positions in the queue. `cut` holds back again those that must still wait."""
+        if self._held:
+            self.waiting = deque(sorted([*self._held, *self.waiting], key=attrgetter("number")))
+            self._held, self._held_keys = [], _Keys()
+
+    def _hold_back(self, operation: Operation) -> None:
+        operation.was_held_back = True
+        self._held.append(operation)
+        self._held_keys.add((operation,))
+
     def cut(self, count_max: int) -> list[Operation]:
-        """Dequeue the next batch from among the first `count_max` operations. The list is empty if none are waiting.
+        """Dequeue the next batch from among the first `count_max` operations that need not be held back. The list is
+        empty if there are none.
 
         These operations are skipped, and keep their position in the queue:
 
-        - An operation of another write class than the first operation, because a full disk rejects a batch by its
-          class.
-        - A later write to a key of such an operation, which it must not overtake.
+        - An operation of another write class than the batch's first, because a full disk rejects a batch by its class.
         - An operation whose deadline is too far from the deadlines in the batch (`SPREAD_MS`).
+        - A later write to a key of a skipped operation, which it must not overtake.
 
         The batch ends before the operation that would exceed `batch_bytes_max` or `batch_keys_max`. An operation that
         exceeds them by itself is sent alone.
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
-        if not waiting:
-            return []
+        count_left = min(count_max, self._limits.batch_count_max)
+        held_keys_left = self._limits.batch_keys_max  # or each cut would read all keys of a backlog of large writes
+        may_hold_back = bool(self._unfinished_keys)
         taken: list[Operation] = []
         skipped: list[Operation] = []
-        skipped_keys: set[str] = set()
-        is_exempt, shortest_ms = waiting[0].is_exempt, waiting[0].timeout_ms
-        earliest_ms = latest_ms = waiting[0].deadline_ms
-        for _ in range(min(len(waiting), count_max, self._limits.batch_count_max)):
+        skipped_keys = _Keys()
+        while waiting and count_left > 0 and held_keys_left > 0:
             operation = waiting.popleft()
-            if operation.is_exempt != is_exempt or (skipped_keys and not skipped_keys.isdisjoint(operation.keys)):
-                skipped_keys.update(operation.keys)
-                skipped.append(operation)
+            must_skip = skipped_keys.overlaps(operation) if skipped else False
+            if may_hold_back and not must_skip and self._must_hold_back(operation):
+                self._hold_back(operation)
+                held_keys_left -= len(operation.keys)
                 continue
-            # If the operation widens the batch's range of deadlines, or shortens its shortest timeout, check the
-            # spread.
-            if not earliest_ms <= operation.deadline_ms <= latest_ms or operation.timeout_ms < shortest_ms:
+            count_left -= 1
+            if not taken:
+                is_exempt, shortest_ms = operation.is_exempt, operation.timeout_ms
+                earliest_ms = latest_ms = operation.deadline_ms
+            elif must_skip or operation.is_exempt != is_exempt:
+                must_skip = True
+            elif not earliest_ms <= operation.deadline_ms <= latest_ms or operation.timeout_ms < shortest_ms:
+                # The operation widens the batch's range of deadlines, or shortens its shortest timeout.
                 from_ms, until_ms = min(earliest_ms, operation.deadline_ms), max(latest_ms, operation.deadline_ms)
                 timeout_ms = min(shortest_ms, operation.timeout_ms)
-                if until_ms - from_ms > max(SPREAD_MS, timeout_ms // SPREAD_SHARE):
-                    skipped.append(operation)
-                    continue
-                earliest_ms, latest_ms, shortest_ms = from_ms, until_ms, timeout_ms
+                must_skip = until_ms - from_ms > max(SPREAD_MS, timeout_ms // SPREAD_SHARE)
+                if not must_skip:
+                    earliest_ms, latest_ms, shortest_ms = from_ms, until_ms, timeout_ms
+            if must_skip:
+                skipped.append(operation)
+                skipped_keys.add((operation,))
+                continue
             bytes_left -= len(operation.request)
             keys_left -= operation.count
             if (bytes_left < 0 or keys_left < 0) and taken:
@@ -134,3 +221,6 @@ class PendingOperations:
             taken.append(operation)
         waiting.extendleft(reversed(skipped))
         return taken
+
+    def _must_hold_back(self, operation: Operation) -> bool:
+        return self._unfinished_keys.overlaps(operation) or self._held_keys.overlaps(operation)

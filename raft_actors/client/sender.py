@@ -355,8 +355,10 @@ class GroupClient:
             timeout_s = finite_s(TIMEOUT("timeout_s", timeout_s))
         kind, data, timeout_ms = request.kind, request.data, int(timeout_s * 1000.0) or 1
         deadline_ms = self.runtime.now_ms() + timeout_ms
-        count, is_exempt, keys, generation = request.count, request.is_exempt, request.keys, request.generation
-        return Operation(kind, data, timeout_ms, deadline_ms, waiter, observe, count, is_exempt, keys, generation)
+        count, is_exempt, keys, is_prefix = request.count, request.is_exempt, request.keys, request.is_prefix
+        return Operation(
+            kind, data, timeout_ms, deadline_ms, waiter, observe, count, is_exempt, keys, is_prefix, request.generation
+        )
 
     def _enqueue(self, operation: Operation) -> None:
         """Begin the operation. Its waiter gets the outcome from the sender thread, or a rejection from this thread."""

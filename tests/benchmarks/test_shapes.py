@@ -95,6 +95,9 @@ def test_each_coroutine_calls_with_keys_of_its_own() -> None:
         await asyncio.sleep(0)
 
     assert len(asyncio.run(awaited_loop(call, 7, "", until_s=0.0))) == len(set(keys)) == 7
+    keys.clear()
+    asyncio.run(awaited_loop(call, 7, "", until_s=0.0, is_one_key=True))
+    assert (len(keys), len(set(keys))) == (7, 1)
 
 
 @pytest.mark.parametrize("is_far_server", [False, True])

@@ -40,7 +40,7 @@ class Caller:
         if load.coroutines:
             put = self._loop.run_until_complete(self._turn.enter_async_context(candidate.awaited_put()))
             self._run = lambda until_s: self._loop.run_until_complete(
-                awaited_loop(put, load.coroutines, value, until_s)
+                awaited_loop(put, load.coroutines, value, until_s, is_one_key=load.is_one_key)
             )
             self._run(time.monotonic() + CONNECTING_S)
         else:
@@ -69,13 +69,15 @@ def blocking_loop(call: Call, first: int, value: str, until_s: float) -> list[fl
     return latencies_s
 
 
-async def awaited_loop(call: AsyncCall, coroutines: int, value: str, until_s: float) -> list[float]:
+async def awaited_loop(
+    call: AsyncCall, coroutines: int, value: str, until_s: float, *, is_one_key: bool = False
+) -> list[float]:
     """Like `blocking_loop`, in several coroutines."""
     latencies_s: list[float] = []
 
     async def work(number: int) -> None:
         while (began_s := time.monotonic()) < until_s or not latencies_s:
-            await call(key_of(number), value)
+            await call(key_of(0 if is_one_key else number), value)
             latencies_s.append(time.monotonic() - began_s)
             number += coroutines
 

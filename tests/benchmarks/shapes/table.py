@@ -31,6 +31,8 @@ class Load:
     processes: int = 1
     coroutines: int = 0
     value_bytes: int = 100
+    is_one_key: bool = False
+    """Whether all coroutines write the same key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,7 @@ class Shape:
         what = "`put` of 100 kB" if load.value_bytes > 100 else OPERATIONS[load.operation]
         where = "5 ms between members" if self.store == "slow" else self.store
         if load.coroutines:
-            return f"{load.coroutines:,} coroutines, {where}: {what}"
+            return f"{load.coroutines:,} coroutines, {where}: {what}{' of one key' * load.is_one_key}"
         return f"{load.processes} process{'es' if load.processes > 1 else ''}, {where}: {what}"
 
 
@@ -77,6 +79,7 @@ SHAPES: Final = {
     "near-get": Shape("near", Load("get"), (Target("p50_ms"),)),
     "near-lease-get": Shape("near", Load("lease get"), (Target("p50_ms", NO_WORSE),)),
     "aio-256": Shape("near", Load("put", coroutines=256), (Target("per_s", NO_WORSE),)),
+    "aio-256-one-key": Shape("near", Load("put", coroutines=256, is_one_key=True), (Target("per_s", NO_WORSE),)),
     "aio-1024": Shape("near", Load("put", coroutines=1024), (Target("per_s", NO_WORSE),)),
     "100-kb": Shape("near", Load("put", coroutines=64, value_bytes=100_000), (Target("per_s", NO_WORSE),)),
     "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),

@@ -11,7 +11,7 @@ import queue
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -141,13 +141,14 @@ class Rig:
     def _draw(self) -> ClientId:
         return ClientId(next(self._ids).to_bytes(16, "big"))
 
-    def submit(self, command: bytes = b"x", timeout_ms: int = 5_000) -> int:
-        return self._begin(OperationKind.COMMAND, command, timeout_ms)
+    def submit(self, command: bytes = b"x", timeout_ms: int = 5_000, keys: Collection[str] = ()) -> int:
+        return self._begin(OperationKind.COMMAND, command, timeout_ms, keys)
 
-    def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool) -> int:
+    def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool, keys: Collection[str] = ()) -> int:
         """Submits on the fast path. With `is_recalled`, the engine takes the attempt over before it is answered."""
         self._numbers += 1
         operation = Operation(OperationKind.COMMAND, command, timeout_ms, self.now_ms + timeout_ms, self._numbers)
+        operation.keys = keys
         fast_path = self.engine.open_fast_path(self.now_ms)
         if fast_path is None or (attempt := fast_path.take(operation)) is None:
             self.engine.begin([operation])
@@ -175,9 +176,9 @@ class Rig:
     def stale(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
         return self._begin(OperationKind.STALE, request, timeout_ms)
 
-    def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int) -> int:
+    def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int, keys: Collection[str] = ()) -> int:
         self._numbers += 1
-        self.engine.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, waiter=self._numbers)])
+        self.engine.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, self._numbers, keys=keys)])
         return self._numbers
 
     def pump(self) -> None:

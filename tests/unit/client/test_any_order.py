@@ -1,8 +1,9 @@
 """A randomised test of the client engine: several clients, with lost, delayed and duplicated calls and expiring
 sessions.
 
-A successful operation must have been applied once, a "not_done" one never, and an "unknown" one at most once. After the
-faults stop, the next operation must finish soon. Each `Rig` is one engine with a manual clock.
+A successful operation must have been applied once, a "not_done" one never, and an "unknown" one at most once. Only an
+"unknown" one may be applied after a later write of its key. After the faults stop, the next operation must finish soon.
+Each `Rig` is one engine with a manual clock.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ class Scenario:
         ]
         self.asked: list[tuple[bytes, Rig, int]] = []
         """Command, client, number of the operation."""
+        self.keys: dict[bytes, list[str]] = {}
+        """The keys of each command."""
         self.left: list[ServerCall] = []
         """Sent calls with commands, which the network may duplicate."""
 
@@ -55,10 +58,11 @@ class Scenario:
 
     def ask(self, rig: Rig, timeout_ms: int, *, blocks: bool = False) -> int:
         command = b"%d" % len(self.asked)
+        self.keys[command] = keys = self.rng.sample("abcd", self.rng.choice((0, 1, 1, 2)))
         if blocks:
-            number = rig.submit_directly(command, timeout_ms, is_recalled=self.rng.random() < 0.4)
+            number = rig.submit_directly(command, timeout_ms, is_recalled=self.rng.random() < 0.4, keys=keys)
         else:
-            number = rig.submit(command, timeout_ms)
+            number = rig.submit(command, timeout_ms, keys)
         self.asked.append((command, rig, number))
         return number
 
@@ -103,6 +107,19 @@ class Scenario:
         for each in self.rigs if rng.random() < 0.6 else ():
             each.pass_time(rng.choice((1, 20, 100, 500, 2_000, 11_000)))
 
+    def late_writes(self) -> list[bytes]:
+        """Returns the commands that succeeded, but were applied after a later write of the same client and key."""
+        newest: dict[tuple[int, str], int] = {}
+        late: list[bytes] = []
+        for command in applied(self.rigs[0]):
+            _, rig, number = self.asked[int(command)]
+            for key in self.keys[command]:
+                if newest.setdefault((id(rig), key), number) <= number:
+                    newest[id(rig), key] = number
+                elif isinstance(rig.result(number), bytes):
+                    late.append(command)
+        return late
+
     def heal(self) -> None:
         """Elects a leader and ends all open calls."""
         self.group.rejection = None
@@ -136,5 +153,6 @@ def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
             result = rig.result(number)
             expected = {1} if isinstance(result, bytes) else {0, 1} if result.outcome == "unknown" else {0}
             assert times[command] in expected, f"seed {seed}: {command!r} ended as {result!r}"
+        assert not scenario.late_writes(), f"seed {seed}"
         direct_count += sum(rig.direct_count for rig in scenario.rigs)
     assert direct_count > 20

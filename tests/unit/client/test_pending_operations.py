@@ -58,3 +58,50 @@ def test_a_batch_has_one_write_class_and_writes_to_a_key_keep_their_order() -> N
     delete_a.keys, put_b.keys, delete_b.keys, put_c.keys = ("a",), ("b",), ("b",), ("c",)
     queue.waiting.extend(operations)
     assert [queue.cut(9) for _ in range(3)] == [[delete_a, ack], [put_b, put_c], [delete_b]]
+
+
+def queue_of(*keys: str) -> tuple[PendingOperations, list[Operation]]:
+    """Returns a queue with one write for each argument, whose letters are the write's keys."""
+    queue, writes = new_queue(), [operation() for _ in keys]
+    for number, write in enumerate(writes):
+        write.number, write.keys = number, tuple(keys[number])
+    queue.waiting.extend(writes)
+    return queue, writes
+
+
+def sent(queue: PendingOperations, count: int = 9) -> PendingBatch:
+    batch = PendingBatch(0, OperationKind.COMMAND, queue.cut(count), 0)
+    queue.track(batch)
+    return batch
+
+
+def test_a_write_does_not_overtake_one_that_is_skipped_for_its_deadline() -> None:
+    queue, (other, early, late) = queue_of("x", "a", "a")
+    early.timeout_ms = early.deadline_ms = 60_000
+    assert [queue.cut(9) for _ in range(3)] == [[other], [early], [late]]
+
+
+def test_held_writes_hold_back_their_other_keys_and_then_share_a_batch() -> None:
+    queue, (_, both, only_b, other, only_a) = queue_of("a", "ab", "b", "x", "a")
+    first = sent(queue, 1)
+    second = sent(queue)
+    assert second.operations == [other]
+    queue.forget(second)
+    assert queue.cut(9) == []
+    queue.forget(first)
+    assert queue.cut(9) == [both, only_b, only_a]
+
+
+def test_removing_a_held_write_releases_those_that_waited_only_for_it() -> None:
+    queue, (_, both, only_b, _) = queue_of("a", "ab", "b", "a")
+    sent(queue, 1)
+    assert queue.cut(9) == []
+    queue.remove(both)
+    assert queue.cut(9) == [only_b]
+
+
+def test_a_skipped_write_is_not_held_back_by_a_later_one() -> None:
+    queue, (_, put, delete_b, _) = queue_of("a", "x", "b", "ab")
+    delete_b.is_exempt = True
+    sent(queue, 1)
+    assert [queue.cut(9) for _ in range(3)] == [[put], [delete_b], []]
