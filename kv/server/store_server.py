@@ -65,9 +65,9 @@ class StoreServer(ApplicationServer):
     def gauges(self) -> dict[str, int]:
         return {**self.store.gauges(), "watchers": len(self._watchers)}
 
-    def peer_applies(self, request: Apply, is_time_up: Callable[[], bool]) -> ApplyAnswer | None:
+    def apply_entries(self, request: Apply, is_time_up: Callable[[], bool]) -> ApplyAnswer | None:
         """Applies entries, like any application, then notifies the watchers."""
-        answer = super().peer_applies(request, is_time_up)
+        answer = super().apply_entries(request, is_time_up)
         self._watchers.applied()
         return answer
 

@@ -47,10 +47,10 @@ from raft_actors.protocol.application_messages import (
     Checkpoint,
     Epoch,
     Gap,
+    LeadershipLost,
     ProposeRejection,
     Provenance,
     Stopped,
-    TermLost,
     WrongEpoch,
 )
 from raft_actors.protocol.batches import encode_outcomes, split_batches, tagged_version
@@ -278,10 +278,10 @@ class ApplicationHost:
             state_bytes=self._reported("size_bytes"),
         )
 
-    def term_lost(self, notice: TermLost) -> None:
+    def leadership_lost(self, notice: LeadershipLost) -> None:
         """Handles the peer's notice that it has lost leadership. A notice from an earlier epoch is ignored."""
         if notice.epoch == self.epoch:
-            self._proposals.term_lost(notice.proposals)
+            self._proposals.leadership_lost(notice.proposals)
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 

@@ -173,7 +173,7 @@ class PeerLink(asyncio.Protocol):
 
     def _apply(self, number: int, request: application_messages.Apply) -> bool:
         """Continue an apply call. Returns whether it is answered."""
-        answer = self._application.peer_applies(request, self._is_time_up)
+        answer = self._application.apply_entries(request, self._is_time_up)
         if answer is None:
             return False
         self._write(IpcKind.APPLY_ANSWER, number, application_messages.APPLY_ANSWER.encode(answer))
@@ -187,8 +187,8 @@ class PeerLink(asyncio.Protocol):
                 self._application.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
             case IpcKind.APPLY:
                 self._applying = frame.number, application_messages.decode_apply(frame.payload)
-            case IpcKind.TERM_LOST:
-                self._application.peer_lost_term(application_messages.TERM_LOST.decode(frame.payload))
+            case IpcKind.LEADERSHIP_LOST:
+                self._application.peer_lost_leadership(application_messages.LEADERSHIP_LOST.decode(frame.payload))
             case IpcKind.ASK_SLICE:
                 self._application.peer_asks_slice(application_messages.ASK_SLICE.decode(frame.payload), self)
             case IpcKind.PROPOSE_ANSWER:

@@ -46,7 +46,7 @@ from raft_actors.protocol.client_messages import Answer, Attempt, AttemptKey, Do
 DEADLINE: Final = Unknown(why="not known to be applied within the time given")
 DUPLICATE: Final = Unknown(why="a late duplicate of an attempt that was answered before")
 JOINED_TOO_MANY: Final = Unknown(why="a duplicate of a waiting attempt, and too many wait")
-TERM_LOST: Final = Unknown(why="the peer lost its leadership after the append")
+LEADERSHIP_LOST: Final = Unknown(why="the peer lost its leadership after the append")
 PEER_CHANGED: Final = Unknown(why="the peer was replaced or restarted after the append")
 
 
@@ -56,7 +56,7 @@ URGENT_SHARE: Final = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal:
-    """One entry for the log. actor.py passes its number and data to the peer."""
+    """One entry for the log. server.py passes its number and data to the peer."""
 
     number: int
     """Rises with every proposal of one `Proposals`."""
@@ -114,7 +114,7 @@ class Proposals:
         """All attempts that have not ended: queued, or in a proposal in flight."""
         self._queue: OrderedDict[AttemptKey, _Waiting] = OrderedDict()
         """The attempts that are not in a proposal yet, in the order in which they will be proposed."""
-        self._handed: dict[int, _Entry] = {}
+        self._in_flight: dict[int, _Entry] = {}
         """Proposals in flight, by number. An entry stays even if all its callers give up: the peer still holds it."""
         self._pipeline = Pipeline(limits.proposals_in_flight_max)
         self._proposal_count = 0
@@ -236,7 +236,7 @@ class Proposals:
         self._pipeline.begin(self._proposal_count, self._first_class, now_ms)
         for waiting in entry:
             self._dequeue(waiting)
-        self._handed[self._proposal_count] = tuple(entry)
+        self._in_flight[self._proposal_count] = tuple(entry)
         return Proposal(
             number=self._proposal_count,
             write_class=entry[0].attempt.write_class,
@@ -279,7 +279,7 @@ class Proposals:
 
     def applied(self, number: int, index: LogIndex, term: Term, outcomes: Sequence[Outcome]) -> None:
         """The entry at (index, term) is this proposal, and was applied with these outcomes."""
-        entry = self._handed.pop(number, None)
+        entry = self._in_flight.pop(number, None)
         if entry is None:
             return  # it was given up before
         self._pipeline.end(number, is_applied=True)
@@ -292,26 +292,26 @@ class Proposals:
                 case rejection:
                     self._end(waiting, rejection)
 
-    def term_lost(self, numbers: Sequence[int]) -> None:
+    def leadership_lost(self, numbers: Sequence[int]) -> None:
         """The peer appended these proposals and lost leadership. The next leader may or may not commit them."""
         for number in numbers:
-            self._end_proposal(number, TERM_LOST)
+            self._end_proposal(number, LEADERSHIP_LOST)
 
     def attach(self) -> None:
         """Attach to a new or restarted peer. Earlier proposals end as unknown: it will not report their outcome."""
-        self._end_handed_over(PEER_CHANGED)
+        self._end_in_flight(PEER_CHANGED)
         self._attached = True
 
     def detach(self, answer: Unknown) -> None:
         """The peer is gone: proposals in flight end with `answer`; queued and future attempts get `NotLeader`."""
-        self._end_handed_over(answer)
+        self._end_in_flight(answer)
         for waiting in list(self._queue.values()):
             self._dequeue(waiting)
             self._end(waiting, NotLeader(leader=None))
         self._attached = False
 
-    def _end_handed_over(self, answer: Unknown) -> None:
-        for number in list(self._handed):
+    def _end_in_flight(self, answer: Unknown) -> None:
+        for number in list(self._in_flight):
             self._end_proposal(number, answer)
 
     def expire(self, now_ms: int) -> None:
@@ -335,9 +335,9 @@ class Proposals:
     # -- the end ------------------------------------------------------------------------------------------------------
 
     def _end_proposal(self, number: int, answer: Answer) -> None:
-        if number in self._handed:
+        if number in self._in_flight:
             self._pipeline.end(number, is_applied=False)
-        for waiting in self._handed.pop(number, ()):
+        for waiting in self._in_flight.pop(number, ()):
             self._end(waiting, answer)
 
     def _end(self, waiting: _Waiting, answer: Answer) -> None:

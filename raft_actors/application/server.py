@@ -10,7 +10,7 @@ A write passes through the methods below like this:
 
 1. `submit` registers the client's callback under a number, the *ticket*, and gives the batch to the host.
 2. `_propose_and_deliver` sends the host's next proposal, a log entry with the waiting batches, to the peer.
-3. `peer_applies` passes the committed entry to the host, which applies it.
+3. `apply_entries` passes the committed entry to the host, which applies it.
 4. `_deliver` takes the host's answers, and calls each ticket's callback.
 
 A linearizable read (`query`) first asks the peer for the read index, and then gets a ticket in `_read`. A timer runs
@@ -342,7 +342,7 @@ class ApplicationServer:
         self._failures.clear(RESTORING)
         self._deliver()
 
-    def peer_applies(
+    def apply_entries(
         self, request: application_messages.Apply, is_time_up: Callable[[], bool]
     ) -> application_messages.ApplyAnswer | None:
         """Apply committed entries. None: the time was up, and the same request must be passed again."""
@@ -383,10 +383,10 @@ class ApplicationServer:
             self.host.proposal_rejected(number, rejection)
             self._propose_and_deliver()
 
-    def peer_lost_term(self, news: application_messages.TermLost) -> None:
+    def peer_lost_leadership(self, news: application_messages.LeadershipLost) -> None:
         """The peer no longer leads."""
         if self.host is not None:
-            self.host.term_lost(news)
+            self.host.leadership_lost(news)
             self._propose_and_deliver()
 
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: SliceReceiver) -> None:

@@ -134,7 +134,7 @@ class DropReason(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Reject:
+class DropRequest:
     """Drop a received request, and tell its sender that no Raft reply will follow."""
 
     request_id: RequestId
@@ -192,7 +192,7 @@ class ConfigurationChanged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProposalStarted:
+class ProposalAppended:
     """The proposal is in the leader's log at (index, term). The applied entries show whether it commits."""
 
     proposal_id: int
@@ -314,14 +314,14 @@ Effect: TypeAlias = (
     | StateReplaced
     | SendRequest
     | SendReply
-    | Reject
+    | DropRequest
     | Dropped
     | RestartElectionTimer
     | StopElectionTimer
     | RoleChanged
     | CommitAdvanced
     | ConfigurationChanged
-    | ProposalStarted
+    | ProposalAppended
     | ProposalRejected
     | ReadConfirmed
     | ReadRejected

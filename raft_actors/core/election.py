@@ -27,7 +27,7 @@ from raft_actors.core.log_time import begin_log_time
 from raft_actors.core.messages import PreVote, PreVoteReply, RequestVote, RequestVoteReply
 from raft_actors.core.persistence import persist_hard_state, send_request
 from raft_actors.core.progress import Progress
-from raft_actors.core.read_lease import begin_wait
+from raft_actors.core.read_lease import begin_read_lease_wait
 from raft_actors.core.replication import append_as_leader, broadcast
 from raft_actors.core.roles import adopt_term, become_follower, change_role, restart_election_timer, stop_election_timer
 from raft_actors.core.state import KnownLeader, Leading, State, per_voter
@@ -59,7 +59,7 @@ def election_timed_out(state: State, timer_id: int, now_ms: int, out: list[Effec
     state.leader = None
     state.votes.clear()
     change_role(state, Role.PRE_CANDIDATE, out, why="election timeout")
-    _ask(state, _other_voters(state), out)
+    _request_votes(state, _other_voters(state), out)
     _count_vote(state, state.directory_id, now_ms, out)  # a pre-vote promises nothing, so it need not be durable
 
 
@@ -76,23 +76,23 @@ def become_candidate(state: State, out: list[Effect], *, why: str) -> None:
     state.votes.clear()  # our own vote is counted when it is durable: see own_vote_durable
     change_role(state, Role.CANDIDATE, out, why=why)
     restart_election_timer(state, out)
-    _ask(state, _other_voters(state), out)
+    _request_votes(state, _other_voters(state), out)
 
 
-def ask_again(state: State, out: list[Effect]) -> None:
+def retry_vote_requests(state: State, out: list[Effect]) -> None:
     """Retry lost vote requests. Runs once per heartbeat: calls to a dead process fail at once, so immediate retries
     would loop without end."""
     if state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-        _ask(state, [voter for voter in _other_voters(state) if state.asked.get(voter) is None], out)
+        _request_votes(state, [voter for voter in _other_voters(state) if state.vote_requests.get(voter) is None], out)
 
 
 def vote_request_lost(state: State, rpc_id: RpcId, to: MemberId) -> None:
     """Record an unanswered call. If it belongs to the current campaign, the next heartbeat retries it."""
-    if state.asked.get(to) == rpc_id:
-        state.asked[to] = None
+    if state.vote_requests.get(to) == rpc_id:
+        state.vote_requests[to] = None
 
 
-def _ask(state: State, voters: list[MemberId], out: list[Effect]) -> None:
+def _request_votes(state: State, voters: list[MemberId], out: list[Effect]) -> None:
     """Send PreVote as a pre-candidate, RequestVote as a candidate."""
     request: PreVote | RequestVote
     if state.role is Role.PRE_CANDIDATE:
@@ -102,7 +102,7 @@ def _ask(state: State, voters: list[MemberId], out: list[Effect]) -> None:
         request = RequestVote(term=state.current_term, last_entry=state.log.last)
         after = state.write_seq
     for voter in voters:
-        state.asked[voter] = send_request(state, voter, request, out, after=after)
+        state.vote_requests[voter] = send_request(state, voter, request, out, after=after)
 
 
 def own_vote_durable(state: State, now_ms: int, out: list[Effect]) -> None:
@@ -148,11 +148,11 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
             member.directory_id: Progress.begin(member, LogIndex(last + 1), now_ms)
             for member in state.configurations.others(state.member_id)
         },
-        term_start_index=last,
+        last_index_at_election=last,
         since_ms=now_ms,
         counted_ms=now_ms,
     )
-    begin_wait(state, state.leading, now_ms)
+    begin_read_lease_wait(state, state.leading, now_ms)
     state.leader = KnownLeader(member_id=state.member_id, incarnation=state.incarnation)
     state.votes.clear()
     change_role(state, Role.LEADER, out, why="elected")
@@ -229,8 +229,8 @@ def handle_request_vote_reply(
     RequestVote is sent only once our own vote is durable. An earlier reply cannot answer it, and must not make us
     leader in a term that a crash could undo.
     """
-    asked = state.role is Role.CANDIDATE and state.durable_seq >= state.hard_state_seq
-    if asked and reply.vote_granted and reply.term == state.current_term:
+    has_requested_votes = state.role is Role.CANDIDATE and state.durable_seq >= state.hard_state_seq
+    if has_requested_votes and reply.vote_granted and reply.term == state.current_term:
         _count_vote(state, directory, now_ms, out)
 
 

@@ -27,7 +27,7 @@ class PeerStarted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestReceived:
-    """A peer sent a request. Exactly one `SendReply` or `Reject` with this `request_id` follows, now or later."""
+    """A peer sent a request. Exactly one `SendReply` or `DropRequest` with this `request_id` follows, now or later."""
 
     now_ms: int
     request_id: RequestId
@@ -97,7 +97,7 @@ class FreeSpaceMeasured:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Proposed:
-    """A caller proposes `data` as one log entry. `ProposalStarted` or `ProposalRejected` follows in this step."""
+    """A caller proposes `data` as one log entry. `ProposalAppended` or `ProposalRejected` follows in this step."""
 
     now_ms: int
     proposal_id: int

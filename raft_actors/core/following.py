@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from raft_actors.core.effects import DropReason, Effect
 from raft_actors.core.entries import COUNT_MAX, Configuration, Entry
-from raft_actors.core.free_space import takes
+from raft_actors.core.free_space import has_space_for
 from raft_actors.core.log_time import hear_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope
 from raft_actors.core.persistence import append_to_log, commit, truncate_log
@@ -25,9 +25,9 @@ def handle_append_entries(
     state: State, envelope: Envelope, request: AppendEntries, now_ms: int, out: list[Effect]
 ) -> AppendEntriesReply | DropReason:
     """Raft Fig. 2, AppendEntries RPC, receiver implementation 1 to 5."""
-    rejection = _rejection(state, envelope, request)
-    if rejection is not None:
-        return rejection
+    drop_reason = _drop_reason(state, envelope, request)
+    if drop_reason is not None:
+        return drop_reason
     if request.term < state.current_term:  # 1. "Reply false if term < currentTerm"
         return _reply(state, request, success=False)
     follow(state, envelope, now_ms, out)
@@ -57,7 +57,7 @@ def _take_entries(state: State, request: AppendEntries, now_ms: int, out: list[E
     fresh = request.entries[known:]
     if not fresh:
         return known
-    if not takes(state, state.free_space, fresh):
+    if not has_space_for(state, state.free_space, fresh):
         state.declined_bytes = fresh[0].size_bytes
         return known
     if fresh[0].index <= state.log.last.index:
@@ -67,7 +67,7 @@ def _take_entries(state: State, request: AppendEntries, now_ms: int, out: list[E
     return len(request.entries)
 
 
-def _rejection(state: State, envelope: Envelope, request: AppendEntries) -> DropReason | None:
+def _drop_reason(state: State, envelope: Envelope, request: AppendEntries) -> DropReason | None:
     """Returns why to drop a request that no correct leader sends, or None. It is counted; the sender is at fault."""
     prev = request.prev_entry
     if prev.index < 0 or request.leader_commit < 0 or not 0 <= prev.term <= request.term:
@@ -75,7 +75,7 @@ def _rejection(state: State, envelope: Envelope, request: AppendEntries) -> Drop
     if request.log_time_ms > COUNT_MAX:
         return DropReason.MALFORMED
     entry_ids = [prev, *(entry.id for entry in request.entries)]
-    if request.entries and not _follows(request.entries, entry_ids, request.term):
+    if request.entries and not _is_valid_sequence(request.entries, entry_ids, request.term):
         return DropReason.MALFORMED
     if request.term < state.current_term:
         return None
@@ -84,7 +84,7 @@ def _rejection(state: State, envelope: Envelope, request: AppendEntries) -> Drop
     return _conflict_with_committed(state, request, entry_ids)
 
 
-def _follows(entries: Sequence[Entry], entry_ids: Sequence[EntryId], term: Term) -> bool:
+def _is_valid_sequence(entries: Sequence[Entry], entry_ids: Sequence[EntryId], term: Term) -> bool:
     """Whether a log of this term can hold these entries. `entry_ids`: the previous entry's id, then their ids."""
     for before, after in pairwise(entry_ids):
         if after.index != before.index + 1 or not before.term <= after.term <= term:

@@ -18,7 +18,7 @@ from raft_actors.core.state import Leading, State
 from raft_actors.core.types import FreeSpace, LogIndex, WriteClass
 
 
-def takes(state: State, free_space: FreeSpace | None, entries: Sequence[Entry]) -> bool:
+def has_space_for(state: State, free_space: FreeSpace | None, entries: Sequence[Entry]) -> bool:
     """Whether a member with this much free space takes these entries, which follow an entry of our log.
 
     The empty entry that opens a term always passes: a new leader serves no read until it is committed.
@@ -65,7 +65,7 @@ def shortage(state: State, leading: Leading, write_class: WriteClass, size_bytes
     return [free_space for free_space in (None if ours_fits else state.free_space, *reports) if free_space is not None]
 
 
-def is_stopped(state: State, leading: Leading, now_ms: int) -> bool:
+def is_out_of_space(state: State, leading: Leading, now_ms: int) -> bool:
     """Whether no majority has free space even for a delete. Lease renewals may then be rejected at any moment."""
     return bool(shortage(state, leading, WriteClass.EXEMPT, 1, now_ms))
 

@@ -47,7 +47,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.configuration import majority_reached
-from raft_actors.core.free_space import is_stopped
+from raft_actors.core.free_space import is_out_of_space
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import EntryId
 
@@ -87,7 +87,7 @@ def count_log_time(state: State, leading: Leading, now_ms: int) -> None:
         leading.counted_ms if leading.served_ms is None else leading.served_ms + max(SERVED_MS, gap_max_ms)
     )
     counts_until_ms = min(counts_until_ms, served_until_ms)
-    if is_stopped(state, leading, now_ms):
+    if is_out_of_space(state, leading, now_ms):
         counts_until_ms = leading.counted_ms
     state.log_time_ms += min(max(0, counts_until_ms - leading.counted_ms), gap_max_ms)
     leading.counted_ms = now_ms

@@ -74,17 +74,17 @@ def _divide_up(dividend: int, divisor: int) -> int:
 # -- 2. no later leader commits during the lease ---------------------------------------------------------------------
 
 
-def begin_wait(state: State, leading: Leading, now_ms: int) -> None:
+def begin_read_lease_wait(state: State, leading: Leading, now_ms: int) -> None:
     """Make a new leader wait, before it commits, until the read leases of all earlier terms have ended."""
     if now_ms < state.read_leases_end_ms:
-        leading.waits_until_ms = state.read_leases_end_ms
+        leading.commit_not_before_ms = state.read_leases_end_ms
 
 
-def end_wait(leading: Leading, now_ms: int) -> bool:
+def end_read_lease_wait(leading: Leading, now_ms: int) -> bool:
     """Returns True once, when the leader may begin to commit."""
-    if leading.waits_until_ms is None or now_ms < leading.waits_until_ms:
+    if leading.commit_not_before_ms is None or now_ms < leading.commit_not_before_ms:
         return False
-    leading.waits_until_ms = None
+    leading.commit_not_before_ms = None
     return True
 
 
@@ -97,21 +97,25 @@ def begin_read_lease(state: State, now_ms: int) -> None:
     A new holder applies that entry before it answers, and with it everything that was announced so far.
     """
     note_read_leases(state, READ_LEASE_MS, now_ms)
-    applied_index = state.commit_index if state.holder is None else state.holder.applied_index
-    state.holder = ReadLeaseHolder(applied_index=applied_index, until_ms=state.read_leases_end_ms)
+    applied_index = state.commit_index if state.read_lease_holder is None else state.read_lease_holder.applied_index
+    state.read_lease_holder = ReadLeaseHolder(applied_index=applied_index, until_ms=state.read_leases_end_ms)
 
 
 def holder_applied(state: State, index: LogIndex) -> None:
     """Record the progress of our server, if it may hold a lease."""
-    if state.holder is not None:
-        state.holder.applied_index = max(state.holder.applied_index, index)
+    if state.read_lease_holder is not None:
+        state.read_lease_holder.applied_index = max(state.read_lease_holder.applied_index, index)
 
 
 def is_held(state: State, now_ms: int) -> bool:
     """Whether our server may still hold a lease, even if it has disconnected or our term has changed."""
-    return state.holder is not None and now_ms < state.holder.until_ms
+    return state.read_lease_holder is not None and now_ms < state.read_lease_holder.until_ms
 
 
 def announced_commit_index(state: State) -> LogIndex:
     """Returns the commit index that other members may learn."""
-    return state.commit_index if state.holder is None else min(state.commit_index, state.holder.applied_index)
+    return (
+        state.commit_index
+        if state.read_lease_holder is None
+        else min(state.commit_index, state.read_lease_holder.applied_index)
+    )

@@ -34,7 +34,7 @@ def request_read(state: State, read_id: int, now_ms: int, out: list[Effect]) -> 
     if leading is None or len(leading.reads) >= state.settings.reads_waiting_max:
         out.append(ReadRejected(read_id=read_id, leader=state.leader_hint))
         return
-    known = state.commit_index >= leading.term_start_index
+    known = state.commit_index >= leading.last_index_at_election
     read = WaitingRead(read_id=read_id, read_index=state.commit_index if known else None, beat=leading.beat + 1)
     round_under_way = bool(leading.reads) and leading.reads[0].beat <= leading.beat
     leading.reads.append(read)
@@ -54,7 +54,7 @@ def confirm_reads(state: State, leading: Leading, now_ms: int, out: list[Effect]
     """Answer the reads whose round a majority of the voters has confirmed; then start the next round, if one waits."""
     if not leading.reads:
         return
-    if state.commit_index >= leading.term_start_index:
+    if state.commit_index >= leading.last_index_at_election:
         confirmed = majority_reached(per_voter(state, leading, leading.beat, lambda progress: progress.acked_beat))
         while leading.reads and leading.reads[0].beat <= confirmed:
             read = leading.reads.popleft()

@@ -1,4 +1,4 @@
-"""The leader's side of replication: what to send to whom, what an answer means, what is committed (Raft §5.3, §5.4.2).
+"""The leader's side of replication: what to send to whom, what a reply means, what is committed (Raft §5.3, §5.4.2).
 
 step.py calls these functions for proposals, heartbeats and followers' replies. Each changes `state` and appends its
 effects to `out`. The log's *base* is the last compacted entry. following.py is the follower's side.
@@ -15,16 +15,16 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.configuration import majority_reached
-from raft_actors.core.effects import DropReason, Effect, ProposalRejected, ProposalRejection, ProposalStarted
+from raft_actors.core.effects import DropReason, Effect, ProposalAppended, ProposalRejected, ProposalRejection
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Command, Entry, Noop, Payload
 from raft_actors.core.events import Proposed
-from raft_actors.core.free_space import has_space, is_stopped, takes
+from raft_actors.core.free_space import has_space, has_space_for, is_out_of_space
 from raft_actors.core.log_time import KEPT_MS, count_log_time
 from raft_actors.core.messages import AppendEntries, AppendEntriesReply, Envelope, InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.persistence import append_to_log, commit, send_request
 from raft_actors.core.progress import Progress
 from raft_actors.core.read_lease import announced_commit_index, read_leases_left_ms
-from raft_actors.core.standby import begin_delay, is_deferred
+from raft_actors.core.standby import begin_standby_delay, is_deferred
 from raft_actors.core.state import Leading, State, per_voter
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, RpcId, WriteClass
 
@@ -47,7 +47,7 @@ def propose(state: State, proposed: Proposed, out: list[Effect]) -> None:
         return
     entry_id = append_as_leader(state, leading, Command(data=proposed.data), proposed.now_ms, out)
     send_appends_to_all(state, leading, out)
-    out.append(ProposalStarted(proposal_id=proposal_id, index=entry_id.index, term=entry_id.term))
+    out.append(ProposalAppended(proposal_id=proposal_id, index=entry_id.index, term=entry_id.term))
 
 
 def _has_space(state: State, proposed: Proposed) -> bool:
@@ -62,7 +62,7 @@ def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, no
     count_log_time(state, leading, now_ms)
     if entry_due_ms is None or leading.is_log_closed:
         return
-    if not has_space(state, WriteClass.URGENT, ENTRY_OVERHEAD_BYTES) or is_stopped(state, leading, now_ms):
+    if not has_space(state, WriteClass.URGENT, ENTRY_OVERHEAD_BYTES) or is_out_of_space(state, leading, now_ms):
         return
     if state.log_time_ms >= min(entry_due_ms, state.log.last_stamp_ms + KEPT_MS):
         append_as_leader(state, leading, Noop(), now_ms, out)
@@ -89,7 +89,7 @@ def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: i
     )
     append_to_log(state, (entry,), out)
     state.log_time_at = entry_id
-    begin_delay(state, leading, now_ms)
+    begin_standby_delay(state, leading, now_ms)
     return entry_id
 
 
@@ -100,7 +100,7 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
     leader's own log is one of the replicas only as far as it is durable, and only if the leader is a voter in force
     (dissertation §4.2.2, §10.2.1).
     """
-    if leading.waits_until_ms is not None:  # an earlier leader's read lease may still run (read_lease.py)
+    if leading.commit_not_before_ms is not None:  # an earlier leader's read lease may still run (read_lease.py)
         return
     replicas = per_voter(state, leading, state.durable_index, lambda progress: progress.match_index)
     reached = LogIndex(majority_reached(replicas))
@@ -137,7 +137,7 @@ def _lacks_space(state: State, progress: Progress) -> bool:
         or not state.log.base.index < progress.next_index <= state.log.last.index
     ):
         return False
-    return not takes(state, progress.free_space, [state.log.entry_at(progress.next_index)])
+    return not has_space_for(state, progress.free_space, [state.log.entry_at(progress.next_index)])
 
 
 def broadcast(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
@@ -213,7 +213,7 @@ def _send(
     return send_request(state, progress.member_id, message, out, after=state.hard_state_seq)
 
 
-# -- answers ---------------------------------------------------------------------------------------------------------
+# -- replies ---------------------------------------------------------------------------------------------------------
 
 
 def handle_follower_reply(
@@ -244,11 +244,10 @@ def handle_follower_reply(
         case AppendEntriesReply(success=False, conflict=None):
             return DropReason.IMPOSSIBLE_MATCH
         case AppendEntriesReply(success=False, conflict=EntryId() as conflict):
-            # Whether the rejected request was a pipelined append, and not a probe or a heartbeat.
-            was_fed = rpc_id in progress.appends and not progress.probing
+            was_pipelined = rpc_id in progress.appends and not progress.probing
             progress.answered(rpc_id, beat, now_ms)
-            if not _back_up(state, progress, reply.prev_index, conflict):
-                if not was_fed:
+            if not _decrement_next_index(state, progress, reply.prev_index, conflict):
+                if not was_pipelined:
                     return None
                 # This append overtook the one before it, which is acknowledged by now. Its own entries are missing.
                 progress.probe(LogIndex(progress.match_index + 1))
@@ -274,7 +273,7 @@ def _confirm_match(state: State, progress: Progress, match_index: LogIndex) -> N
     progress.next_index = max(progress.next_index, LogIndex(progress.match_index + 1))
 
 
-def _back_up(state: State, progress: Progress, prev_index: LogIndex, conflict: EntryId) -> bool:
+def _decrement_next_index(state: State, progress: Progress, prev_index: LogIndex, conflict: EntryId) -> bool:
     """ "The leader can decrement nextIndex to bypass all of the conflicting entries in that term" (Raft §5.3, end).
 
     The hint is the follower's newest entry that can still match; we skip our own entries that cannot match it. A stale

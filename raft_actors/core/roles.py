@@ -87,7 +87,7 @@ def become_follower(state: State, out: list[Effect], *, why: str) -> None:
             out.append(ReadRejected(read_id=led.read_lease.read_id, leader=None))
         restart_election_timer(state, out)
         if led.transfer is not None:
-            moved = led.transfer.told and state.current_term > led.transfer.term
+            moved = led.transfer.has_sent_timeout_now and state.current_term > led.transfer.term
             end = TransferEnd.MOVED if moved else TransferEnd.STEPPED_DOWN
             out.append(TransferEnded(question_id=led.transfer.question_id, done=moved, why=end))
 

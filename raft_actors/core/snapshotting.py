@@ -45,9 +45,9 @@ def handle_install_snapshot(
     state: State, envelope: Envelope, request: InstallSnapshot, now_ms: int, out: list[Effect]
 ) -> InstallSnapshotReply | DropReason:
     """Raft Fig. 13, receiver implementation; the shell handles the chunks of steps 2 to 5."""
-    rejection = _rejection(state, envelope, request)
-    if rejection is not None:
-        return rejection
+    drop_reason = _drop_reason(state, envelope, request)
+    if drop_reason is not None:
+        return drop_reason
     match_index = LogIndex(0)
     if request.term >= state.current_term:  # 1. "Reply immediately if term < currentTerm"
         follow(state, envelope, now_ms, out)
@@ -68,7 +68,7 @@ def handle_install_snapshot(
     )
 
 
-def _rejection(state: State, envelope: Envelope, request: InstallSnapshot) -> DropReason | None:
+def _drop_reason(state: State, envelope: Envelope, request: InstallSnapshot) -> DropReason | None:
     """Returns why to drop a request that no correct leader of our cluster sends, or None."""
     snapshot, configuration_id = request.snapshot, request.snapshot.configuration_id
     if not 0 < snapshot.last.term <= request.term or not 0 <= configuration_id.term <= snapshot.last.term:

@@ -31,7 +31,7 @@ def observe_latencies(state: State, leading: Leading, now_ms: int) -> None:
             progress.latency.observe(progress.next_index - 1, progress.match_index, now_ms, sample_ms_max)
 
 
-def begin_delay(state: State, leading: Leading, now_ms: int) -> None:
+def begin_standby_delay(state: State, leading: Leading, now_ms: int) -> None:
     """Put the voters on standby that the entry just appended does not need, unless a delay is running."""
     delay_ms = state.settings.standby_delay_ms
     if (
@@ -43,7 +43,7 @@ def begin_delay(state: State, leading: Leading, now_ms: int) -> None:
         leading.standbys = Standbys(frozenset(each.directory_id for each in spare), until_ms=now_ms + delay_ms)
 
 
-def end_delay(state: State, leading: Leading, now_ms: int) -> bool:
+def end_standby_delay(state: State, leading: Leading, now_ms: int) -> bool:
     """Returns True once, when the standbys are to get what they lack."""
     if leading.standbys is None or (now_ms < leading.standbys.until_ms and _is_steady(state, leading)):
         return False
@@ -64,7 +64,7 @@ def _is_steady(state: State, leading: Leading) -> bool:
     return (
         leading.transfer is None
         and state.configurations.in_force_index <= state.commit_index
-        and leading.term_start_index < state.commit_index
+        and leading.last_index_at_election < state.commit_index
     )
 
 

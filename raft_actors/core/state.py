@@ -72,9 +72,9 @@ class Transfer:
     """When the log stopped growing; None until the read leases have ended."""
     term: Term
     """The term in which we lead."""
-    told: bool = False
+    has_sent_timeout_now: bool = False
     """Whether TimeoutNow was sent to the target at least once."""
-    asked: RpcId | None = None
+    timeout_now_id: RpcId | None = None
     """The TimeoutNow call in flight, if any."""
 
 
@@ -91,7 +91,7 @@ class Leading:
     """The state that only a leader has."""
 
     progress: dict[DirectoryId, Progress]
-    term_start_index: LogIndex
+    last_index_at_election: LogIndex
     """The log's end at the election: once committed up to here, the commit index is the group's true one."""
     since_ms: int
     """When this peer was elected."""
@@ -105,7 +105,7 @@ class Leading:
     reads: deque[WaitingRead] = field(default_factory=deque)
     """Waiting reads in order of arrival, so their `beat` never decreases."""
     read_lease: WaitingReadLease | None = None
-    waits_until_ms: int | None = None
+    commit_not_before_ms: int | None = None
     """While set, read leases of earlier terms may run, and this leader commits nothing (read_lease.py)."""
     transfer: Transfer | None = None
     """The transfer in progress, if any."""
@@ -179,7 +179,7 @@ class State:
     """The log's last entry when `log_time_ms` was recorded. The time is valid only while that entry is the last."""
     read_leases_end_ms: int = 0
     """When all read leases in the log have ended (read_lease.py)."""
-    holder: ReadLeaseHolder | None = None
+    read_lease_holder: ReadLeaseHolder | None = None
     """Set while our own server may hold a read lease."""
     snapshot: SnapshotMeta | None = None
     """The newest snapshot that is durable here and covers only entries known to be committed."""
@@ -196,7 +196,7 @@ class State:
     """How many pre-vote rounds this process has begun. Replies echo it, so that late replies are ignored."""
     votes: set[DirectoryId] = field(default_factory=set)
     """Directories of the voters that granted the present campaign: a set, so that a duplicate counts once."""
-    asked: dict[MemberId, RpcId | None] = field(default_factory=dict)
+    vote_requests: dict[MemberId, RpcId | None] = field(default_factory=dict)
     """The newest call to each voter in the current campaign; None if that call failed."""
     campaign_not_before_ms: int = 0
     """A leader that was asked to step down does not campaign before this time."""

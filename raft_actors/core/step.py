@@ -22,7 +22,7 @@ from raft_actors.core import (
     standby,
     transfer,
 )
-from raft_actors.core.effects import Dropped, DropReason, Effect, Reject
+from raft_actors.core.effects import Dropped, DropReason, DropRequest, Effect
 from raft_actors.core.events import (
     ChangeRequested,
     CompactionRequested,
@@ -83,11 +83,11 @@ def step(state: State, event: Event) -> list[Effect]:
 def _run_enabled_actions(state: State, now_ms: int, out: list[Effect]) -> None:
     """Run the actions that any event may have enabled."""
     if not read_lease.is_held(state, now_ms):
-        state.holder = None
+        state.read_lease_holder = None
     if state.leading is not None:
-        if read_lease.end_wait(state.leading, now_ms):
+        if read_lease.end_read_lease_wait(state.leading, now_ms):
             replication.advance_commit_index(state, state.leading, out)
-        if standby.end_delay(state, state.leading, now_ms):
+        if standby.end_standby_delay(state, state.leading, now_ms):
             replication.send_appends_to_all(state, state.leading, out)
         standby.observe_latencies(state, state.leading, now_ms)
         reads.grant_read_lease(state, state.leading, out)
@@ -163,7 +163,7 @@ def _on_heartbeat(
     state: State, now_ms: int, entry_due_ms: int | None, served_ms: int | None, out: list[Effect]
 ) -> None:
     """Handle a heartbeat interval: a candidate retries lost requests; a leader checks its quorum, then broadcasts."""
-    election.ask_again(state, out)
+    election.retry_vote_requests(state, out)
     if state.leading is not None:
         election.check_quorum(state, state.leading, now_ms, out)
     if state.leading is not None:  # check quorum may have made us step down
@@ -191,11 +191,11 @@ def _why_ignored(state: State, message: Envelope | HelloReceived, out: list[Effe
 
 
 def _receive_request(state: State, event: RequestReceived, out: list[Effect]) -> None:
-    """Send exactly one reply or rejection per request. A reply waits for the writes that its rule issued."""
+    """Send exactly one `SendReply` or `DropRequest` per request. A reply waits for the writes that its rule issued."""
     envelope = event.envelope
     answer = _why_ignored(state, envelope, out) or _answer(state, envelope, event.now_ms, out)
     if isinstance(answer, DropReason):
-        out.append(Reject(request_id=event.request_id, reason=answer))
+        out.append(DropRequest(request_id=event.request_id, reason=answer))
     else:
         persistence.send_reply(state, event.request_id, envelope.sender, answer, out)
 

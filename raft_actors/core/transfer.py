@@ -73,17 +73,21 @@ def hand_over(state: State, leading: Leading, now_ms: int, out: list[Effect], *,
         out.append(TransferEnded(question_id=transfer.question_id, done=False, why=TransferEnd.GIVEN_UP))
         return
     progress = leading.progress[transfer.to]
-    may_tell = not transfer.told or (again and transfer.asked is None)
-    if may_tell and progress.match_index == state.log.last.index:
+    may_send = not transfer.has_sent_timeout_now or (again and transfer.timeout_now_id is None)
+    if may_send and progress.match_index == state.log.last.index:
         message = TimeoutNow(term=state.current_term, last_entry=state.log.last)
-        transfer.told = True
-        transfer.asked = send_request(state, progress.member_id, message, out, after=state.hard_state_seq)
+        transfer.has_sent_timeout_now = True
+        transfer.timeout_now_id = send_request(state, progress.member_id, message, out, after=state.hard_state_seq)
 
 
 def timeout_now_lost(state: State, rpc_id: RpcId) -> None:
     """Record that a TimeoutNow call was lost or rejected. The next heartbeat may retry it."""
-    if state.leading is not None and state.leading.transfer is not None and state.leading.transfer.asked == rpc_id:
-        state.leading.transfer.asked = None
+    if (
+        state.leading is not None
+        and state.leading.transfer is not None
+        and state.leading.transfer.timeout_now_id == rpc_id
+    ):
+        state.leading.transfer.timeout_now_id = None
 
 
 # -- the target's side -----------------------------------------------------------------------------------------------

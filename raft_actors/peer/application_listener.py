@@ -164,8 +164,8 @@ class ApplicationConnection:
         payload = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         self._write(IpcKind.APPLY, self._apply_calls.begin(done), *payload)
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
-        self._write(IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news))
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
+        self._write(IpcKind.LEADERSHIP_LOST, 0, application_messages.LEADERSHIP_LOST.encode(news))
 
     def ask_slice(self, asked: application_messages.AskSlice) -> None:
         self._write(IpcKind.ASK_SLICE, 0, application_messages.ASK_SLICE.encode(asked))

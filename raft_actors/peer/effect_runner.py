@@ -248,15 +248,15 @@ class EffectRunner:
         is_small = _size_of(call.entries) <= DIRECT_BYTES_MAX
         queues.applies.put(lambda: link.apply(call, ended), direct=is_small and link.has_space)
 
-    def cut_application(self) -> None:
+    def disconnect_application(self) -> None:
         """Close the link to the application, which will attach again."""
         self._queues.application.cut()
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         """Tell the application that this peer no longer leads, so the outcome of its open proposals is unknown."""
         link = self._queues.application.link
         if link is not None:
-            self._queues.applies.put(lambda: link.term_lost(news))
+            self._queues.applies.put(lambda: link.leadership_lost(news))
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
         """Send the genesis to a member that may be new and empty (membership.py); `invitations.ended` follows."""
@@ -270,7 +270,7 @@ class EffectRunner:
 
     def others_changed(self, others: tuple[MemberId, ...]) -> None:
         """Have the transport look up the members of a new configuration."""
-        self._transport.know(others)
+        self._transport.set_others(others)
 
     def report_hashes(self, to: MemberId, report: HashReport) -> None:
         """Send state hashes to a peer (state_hash.py). The call's outcome is ignored."""

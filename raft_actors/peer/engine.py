@@ -513,7 +513,7 @@ class PeerEngine:
             self._ports.failed(outcome.describe())
         else:
             self.state_hashes.computed(outcome)
-        if self.state.holder is not None:  # our application may hold a read lease
+        if self.state.read_lease_holder is not None:  # our application may hold a read lease
             self.handle(events.HolderApplied(now_ms=now_ms, index=self.feed.applied_index))
         self._feed_application()
 
@@ -521,7 +521,7 @@ class PeerEngine:
         """Send the application the committed entries that it lacks, as far as the feed allows more calls."""
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
             self.application_gone()  # the entries it needs are compacted, so it must restore a snapshot
-            self._ports.cut_application()
+            self._ports.disconnect_application()
         while (call := self.feed.next_call(self.state.log, self.state.commit_index, self._clock.now_ms())) is not None:
             self._ports.apply(call)
 
@@ -533,7 +533,7 @@ class PeerEngine:
                 self._ports.write(effect)
             case effects.SendRequest() | effects.SendReply():
                 self._send_released(self._outbox.push(effect))
-            case effects.ProposalStarted(proposal_id=proposal_id, index=index, term=term):
+            case effects.ProposalAppended(proposal_id=proposal_id, index=index, term=term):
                 self._ports.proposal_ended(proposal_id, application_messages.Started(index=index, term=term))
             case effects.ProposalRejected(proposal_id=proposal_id, reason=rejection, leader=leader):
                 is_full = rejection is effects.ProposalRejection.OVERLOADED
@@ -543,7 +543,7 @@ class PeerEngine:
             case effects.ReadRejected(read_id=read_id, leader=leader):
                 is_full = leader == self.state.member_id  # we lead, and too many reads wait
                 self._ports.read_ended(read_id, _rejection(leader, is_full=is_full))
-            case effects.Reject(request_id=request_id, reason=reason):
+            case effects.DropRequest(request_id=request_id, reason=reason):
                 self.dropped[reason.value] += 1
                 self._ports.answer(request_id, None)
             case effects.Dropped(reason=reason):
@@ -602,7 +602,7 @@ class PeerEngine:
     def _role_changed(self, effect: effects.RoleChanged) -> None:
         self.state_hashes.leader_changed(effect)
         if effect.role is not Role.LEADER and (lost := self.feed.leadership_ended()) is not None:
-            self._ports.term_lost(lost)
+            self._ports.leadership_lost(lost)
         self._ports.note(
             "role", {"role": effect.role.value, "term": effect.term, "leader": effect.leader, "why": effect.why}
         )
@@ -618,7 +618,7 @@ class PeerEngine:
 
     def _note_incarnation(self, event: events.Event) -> None:
         """Fail the open calls to a member if this event shows that its process was replaced."""
-        restarted = self._incarnations.met(event)
+        restarted = self._incarnations.restarted_sender(event)
         if restarted is not None:
             for rpc_id in self.window.target_restarted(restarted):
                 self._events_to_step.append(

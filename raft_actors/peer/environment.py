@@ -64,7 +64,7 @@ class Transport(Protocol):
     def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
         """Request a slice of a peer's snapshot (slices.SLICE_REQUEST). Calls `done` like `call`, in any thread."""
 
-    def know(self, others: tuple[MemberId, ...]) -> None:
+    def set_others(self, others: tuple[MemberId, ...]) -> None:
         """Set the other members. An unlisted member is looked up only when it is called. Returns at once."""
 
     def close(self) -> None:
@@ -88,7 +88,7 @@ class ApplicationLink(Protocol):
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         """Send committed entries. `done` is called once, with the answer or with None when the link is gone."""
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         """The peer no longer leads, and does not know what becomes of these proposals."""
 
     def ask_slice(self, asked: application_messages.AskSlice) -> None:
@@ -192,10 +192,10 @@ class Ports(HashPorts, SnapshotPorts, InvitationPorts, ArchivePorts, Protocol):
     def apply(self, call: ApplyCall) -> None:
         """Call the application; `applied(call_id, ...)` follows once."""
 
-    def cut_application(self) -> None:
+    def disconnect_application(self) -> None:
         """Disconnect the application; it will attach again under another epoch."""
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         """Tell the application that leadership was lost, after all earlier calls."""
 
     def proposal_ended(self, proposal_id: int, answer: application_messages.ProposeAnswer) -> None:

@@ -25,8 +25,8 @@ from raft_actors.protocol.application_messages import (
     Checkpoint,
     Epoch,
     Gap,
+    LeadershipLost,
     Stopped,
-    TermLost,
     WrongEpoch,
 )
 
@@ -114,7 +114,7 @@ class ApplicationFeed:
         """Record that this leader appended the application's proposal number `proposal` at `index`."""
         self._proposals[index] = proposal
 
-    def leadership_ended(self) -> TermLost | None:
+    def leadership_ended(self) -> LeadershipLost | None:
         """Returns a notice of the application's proposals whose outcome another leader decides; None without any.
 
         No later apply call marks those entries as the application's proposals. So an application acknowledges only what
@@ -122,7 +122,7 @@ class ApplicationFeed:
         """
         if self.epoch is None or not self._proposals:
             return None
-        lost = TermLost(epoch=self.epoch, proposals=tuple(self._proposals.values()))
+        lost = LeadershipLost(epoch=self.epoch, proposals=tuple(self._proposals.values()))
         self._proposals.clear()
         return lost
 

@@ -139,10 +139,12 @@ class HashComparison:
             return False
         at_index = self._reports.setdefault(checkpoint.index, {})
         at_index[directory] = checkpoint.state_hash, computed_by
-        votes = [at_index[voter] for voter in voters if voter in at_index]
+        reports = [at_index[voter] for voter in voters if voter in at_index]
         # Voters whose states were computed by the same member count as one.
-        independent_origins = {origin for state_hash, origin in votes if state_hash == checkpoint.state_hash}
-        is_unanimous = len(votes) == len(voters) and all(state_hash == checkpoint.state_hash for state_hash, _ in votes)
+        independent_origins = {origin for state_hash, origin in reports if state_hash == checkpoint.state_hash}
+        is_unanimous = len(reports) == len(voters) and all(
+            state_hash == checkpoint.state_hash for state_hash, _ in reports
+        )
         if len(independent_origins) >= majority(len(voters)) or is_unanimous:
             self.agreed = checkpoint
             for index in [index for index in self._reports if index <= checkpoint.index]:

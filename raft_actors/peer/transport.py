@@ -126,7 +126,7 @@ class RayTransport:
         except RayError:  # PendingCallsLimitExceeded, or the actor is known to be dead
             lost()
 
-    def know(self, others: tuple[MemberId, ...]) -> None:
+    def set_others(self, others: tuple[MemberId, ...]) -> None:
         with self._lock:
             self._missing &= set(others)
             self._missing |= {member_id for member_id in others if member_id not in self._handles}

@@ -143,7 +143,7 @@ class Incarnations:
         self._starts: dict[MemberId, dict[DirectoryId, int]] = {}
         """The highest start counter seen, by member and directory."""
 
-    def met(self, event: Event) -> MemberId | None:
+    def restarted_sender(self, event: Event) -> MemberId | None:
         """Returns the sender if this event shows that its process was replaced, else None.
 
         A process is new if its start counter is higher, or its directory was never seen for that member. A late message

@@ -6,7 +6,7 @@ calls at a time. Either side may retry a call: entries are numbered, so nothing 
 
     the application sends    the peer sends
     Attach               ->  Attached, Restore or NotReady
-    a proposal           ->  a rejection; or later an Apply or a TermLost that names the proposal's number
+    a proposal           ->  a rejection; or later an Apply or a LeadershipLost that names the proposal's number
     Read, AskReadLease   ->  ReadAt, NotLeader or Overloaded
     Stalled
     Stopped              ->  nothing: the class has refused the snapshot of a Restore, and the peer fails
@@ -196,7 +196,7 @@ class Stopped:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TermLost:
+class LeadershipLost:
     """Peer to application: I no longer lead. These proposals are in my log, and may still be committed, or not."""
 
     epoch: Epoch
@@ -315,7 +315,7 @@ ATTACH: Final[Codec[Attach]] = Codec(Attach, version=EXCHANGE_VERSION)
 ATTACH_ANSWER: Final[Codec[AttachAnswer]] = Codec(AttachAnswer, version=EXCHANGE_VERSION)
 APPLY_ANSWER: Final[Codec[ApplyAnswer]] = Codec(ApplyAnswer, version=EXCHANGE_VERSION)
 STOPPED: Final[Codec[Stopped]] = Codec(Stopped, version=EXCHANGE_VERSION)
-TERM_LOST: Final[Codec[TermLost]] = Codec(TermLost, version=EXCHANGE_VERSION)
+LEADERSHIP_LOST: Final[Codec[LeadershipLost]] = Codec(LeadershipLost, version=EXCHANGE_VERSION)
 ASK_SLICE: Final[Codec[AskSlice]] = Codec(AskSlice, version=EXCHANGE_VERSION)
 SLICE_REJECTED: Final[Codec[SliceRejected]] = Codec(SliceRejected, version=EXCHANGE_VERSION)
 PROPOSE_ANSWER: Final[Codec[ProposeRejection]] = Codec(ProposeRejection, version=EXCHANGE_VERSION)

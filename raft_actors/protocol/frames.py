@@ -37,7 +37,7 @@ class IpcKind(IntEnum):
     PROPOSE_ANSWER = 6
     READ = 7
     READ_ANSWER = 8
-    TERM_LOST = 9
+    LEADERSHIP_LOST = 9
     ASK_SLICE = 10
     SLICE = 11
     """A part of a snapshot. The number is `AskSlice.job`. Payload: the length of the encoded `Slice`, the `Slice`, and

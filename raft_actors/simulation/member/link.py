@@ -20,13 +20,13 @@ from raft_actors.protocol.application_messages import (
     AskSlice,
     Attach,
     AttachAnswer,
+    LeadershipLost,
     NotReady,
     ProposeRejection,
     ReadAnswer,
     ReadRequest,
     SliceRejected,
     Stopped,
-    TermLost,
 )
 from raft_actors.protocol.slices import Slice
 from raft_actors.simulation.member.loop import LoopEvent
@@ -106,7 +106,7 @@ class LinkAtServer:
             act(*arguments)
 
     def apply(self, number: int, payload: bytes) -> None:
-        answer = self.server.peer_applies(application_messages.decode_apply(payload), lambda: False)
+        answer = self.server.apply_entries(application_messages.decode_apply(payload), lambda: False)
         assert answer is not None, "an apply call without a time limit was interrupted"
         if self.server.host is not None:
             self._world.observer.applied(self.peer.member.member_id)
@@ -154,8 +154,11 @@ class LinkAtPeer:
         payload = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         self._send(self._server_end.apply, self.applies.begin(done), b"".join(payload), work_us=self._world.step_us())
 
-    def term_lost(self, news: TermLost) -> None:
-        self._send(self._server_end.server.peer_lost_term, self._world.carried(application_messages.TERM_LOST, news))
+    def leadership_lost(self, news: LeadershipLost) -> None:
+        self._send(
+            self._server_end.server.peer_lost_leadership,
+            self._world.carried(application_messages.LEADERSHIP_LOST, news),
+        )
 
     def ask_slice(self, asked: AskSlice) -> None:
         asked = self._world.carried(application_messages.ASK_SLICE, asked)

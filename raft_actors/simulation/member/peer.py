@@ -25,10 +25,10 @@ from raft_actors.peer.work_queues import Job
 from raft_actors.protocol import peer_messages
 from raft_actors.protocol.application_messages import (
     AskSlice,
+    LeadershipLost,
     ProposeAnswer,
     ReadAnswer,
     ReadRequest,
-    TermLost,
 )
 from raft_actors.protocol.slices import SliceRequest
 from raft_actors.simulation.member.surroundings import BaseMember, PeerCall
@@ -233,16 +233,16 @@ class PeerProcess(SimulatedProcess):
         if (link := self.attachment.link) is not None:
             link.apply(call, partial(self.engine.applied, call.call_id))
 
-    def term_lost(self, news: TermLost) -> None:
+    def leadership_lost(self, news: LeadershipLost) -> None:
         if (link := self.attachment.link) is not None:
-            link.term_lost(news)
+            link.leadership_lost(news)
 
     def ask_application(self, asked: AskSlice) -> None:
         if (link := self.attachment.link) is not None:
             self.transfers.report_request(asked.job)
             link.ask_slice(asked)
 
-    def cut_application(self) -> None:
+    def disconnect_application(self) -> None:
         self._observer.count("application cut off behind a compaction")
         self.attachment.cut()
 

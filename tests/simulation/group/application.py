@@ -101,10 +101,10 @@ class SteppedApplication:
             self.deliver()
         return self._world.carried(application_messages.APPLY_ANSWER, answer)
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         """The peer no longer leads."""
         if self.host is not None:
-            self.host.term_lost(self._world.carried(application_messages.TERM_LOST, news))
+            self.host.leadership_lost(self._world.carried(application_messages.LEADERSHIP_LOST, news))
             self.deliver()
 
     def give_slice(self, asked: AskSlice) -> FoundSlice | SliceRejected:

@@ -8,7 +8,7 @@ from raft_actors.application.snapshot_download import SnapshotDownload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
 from raft_actors.peer.environment import ApplyDone
 from raft_actors.peer.feed import ApplyCall
-from raft_actors.protocol.application_messages import AskSlice, ProposeRejection, Restore, TermLost
+from raft_actors.protocol.application_messages import AskSlice, LeadershipLost, ProposeRejection, Restore
 from tests.simulation.group.administration import AdministeredPeer
 
 RESTORE_BYTES = 100
@@ -21,8 +21,8 @@ class DirectLink:
     has_space = True
 
     def __init__(self, peer: AdministeredPeer) -> None:
-        self.waiting: list[tuple[ApplyCall, ApplyDone] | TermLost | AskSlice] = []
-        self.term_lost = self.ask_slice = self.waiting.append
+        self.waiting: list[tuple[ApplyCall, ApplyDone] | LeadershipLost | AskSlice] = []
+        self.leadership_lost = self.ask_slice = self.waiting.append
         self._peer = peer
         self._member = peer.member
 
@@ -43,8 +43,8 @@ class DirectLink:
         match self.waiting.pop(0):
             case call, done:
                 done(None if application is None else application.apply(call))
-            case TermLost() as news if application is not None:
-                application.term_lost(news)
+            case LeadershipLost() as news if application is not None:
+                application.leadership_lost(news)
             case AskSlice() as asked if application is not None:
                 self._peer.transfers.given(asked, application.give_slice(asked))
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.proposals import TERM_LOST
+from raft_actors.application.proposals import LEADERSHIP_LOST
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
@@ -296,7 +296,7 @@ class Test22OnlyTheCommittingLeaderAnswers:
         group.deliver_all()
         group.heal()
         group.run_until(lambda: group.applied(1) == [b"c1"])
-        assert first.answer == TERM_LOST
+        assert first.answer == LEADERSHIP_LOST
         assert second.answer == done(b"1", 3, term=2)
 
 

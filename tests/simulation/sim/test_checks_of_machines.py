@@ -331,7 +331,7 @@ HOST_QUEUES: Final[dict[str, Callable[[ApplicationHost], object]]] = {
     "waiting attempts": lambda host: wait_for(host, tickets=3),
     "commands of waiting": lambda host: setattr(first_waiting(host), "attempt", attempt(2, b"", b"", b"")),
     "bytes of waiting": lambda host: setattr(first_waiting(host), "attempt", attempt(2, bytes(100))),
-    "open proposals": lambda host: host._proposals._handed.update(dict.fromkeys(range(3), (first_waiting(host),))),
+    "open proposals": lambda host: host._proposals._in_flight.update(dict.fromkeys(range(3), (first_waiting(host),))),
     "remembered attempts": lambda host: host._proposals._ended._keys.update(dict.fromkeys(range(3))),  # type: ignore[arg-type]
     "checkpoints": lambda host: host._state_hash._checkpoints.update(dict.fromkeys(range(3), b"")),  # type: ignore[arg-type]
     "waiting reads": lambda host: host._reads._heap.extend([None] * 3),  # type: ignore[list-item]

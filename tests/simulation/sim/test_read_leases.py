@@ -123,7 +123,7 @@ def test_only_the_attached_server_gets_a_lease() -> None:
     peer, answers = Store(lease_reads=0.0).leader.peer, []
     peer.read(AskReadLease(epoch=Epoch(bytes(16))), answers.append)
     assert answers == [NotLeader(leader=None)]
-    assert peer.engine.state.holder is None
+    assert peer.engine.state.read_lease_holder is None
 
 
 def test_no_follower_runs_ahead_of_a_paused_holder() -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from raft_actors import simulation
-from raft_actors.core.effects import DropReason, Effect, Reject
+from raft_actors.core.effects import DropReason, DropRequest, Effect
 from raft_actors.core.events import Event, RequestReceived
 from raft_actors.core.state import State
 from raft_actors.core.step import step
@@ -101,7 +101,7 @@ def test_an_exception_in_the_product_becomes_a_finding(monkeypatch: pytest.Monke
 def test_a_peer_that_drops_a_correct_message_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def reject(state: State, event: Event) -> list[Effect]:
         if isinstance(event, RequestReceived):
-            return [Reject(request_id=event.request_id, reason=DropReason.MALFORMED)]
+            return [DropRequest(request_id=event.request_id, reason=DropReason.MALFORMED)]
         return step(state, event)
 
     monkeypatch.setattr("raft_actors.peer.engine.step", reject)

@@ -16,6 +16,7 @@ from raft_actors.protocol.application_messages import (
     Checkpoint,
     ClusterId,
     Gap,
+    LeadershipLost,
     LogFull,
     NotLeader,
     NotReady,
@@ -28,7 +29,6 @@ from raft_actors.protocol.application_messages import (
     SliceRejected,
     Stopped,
     Superseded,
-    TermLost,
     WrongEpoch,
 )
 from raft_actors.protocol.batches import Retired, SequenceTaken, SessionExpired, Unreadable, WindowExceeded
@@ -110,7 +110,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
     (application_messages.APPLY_ANSWER, Gap(applied_index=LogIndex(3))),
     (application_messages.APPLY_ANSWER, WrongEpoch()),
     (application_messages.APPLY_ANSWER, Stopped(index=LogIndex(4), why="ValueError in apply")),
-    (application_messages.TERM_LOST, TermLost(epoch=EPOCH, proposals=(3, COUNT_MAX))),
+    (application_messages.LEADERSHIP_LOST, LeadershipLost(epoch=EPOCH, proposals=(3, COUNT_MAX))),
     (application_messages.PROPOSE_ANSWER, NotLeader(leader=MemberId(0))),
     (application_messages.PROPOSE_ANSWER, NotLeader(leader=None)),
     (application_messages.PROPOSE_ANSWER, Overloaded()),

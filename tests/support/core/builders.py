@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from raft_actors.core.effects import Effect, HardState, Persist, Reject, SendReply, SendRequest
+from raft_actors.core.effects import DropRequest, Effect, HardState, Persist, SendReply, SendRequest
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Payload, SnapshotMeta
 from raft_actors.core.events import (
     Durable,
@@ -409,9 +409,9 @@ def reply(effects: Iterable[Effect], kind: type[M]) -> M:
 
 
 def rejection(effects: Iterable[Effect]) -> object:
-    """Asserts that the only effect is a `Reject`, and returns its reason."""
+    """Asserts that the only effect is a `DropRequest`, and returns its reason."""
     (effect,) = effects
-    assert isinstance(effect, Reject), effect
+    assert isinstance(effect, DropRequest), effect
     return effect.reason
 
 

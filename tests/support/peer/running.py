@@ -61,7 +61,7 @@ class InProcess:
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
         self._workers.submit(self._call, to, method, data, done)
 
-    def know(self, others: tuple[MemberId, ...]) -> None: ...
+    def set_others(self, others: tuple[MemberId, ...]) -> None: ...
 
     def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
         self._workers.submit(self._fetch, to, request, done)
@@ -114,8 +114,8 @@ class Application:
         )
         done(self.host.apply(application_messages.decode_apply(request)))
 
-    def term_lost(self, news: application_messages.TermLost) -> None:
-        self.host.term_lost(news)
+    def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
+        self.host.leadership_lost(news)
 
     def report_archive(self, archive: application_messages.ArchiveState) -> None:
         self.flushes.update(archive)

@@ -24,11 +24,11 @@ from raft_actors.process import GIVE_BACK_BYTES
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import (
     Applied,
+    LeadershipLost,
     NotLeader,
     NotReady,
     ReadAt,
     Stopped,
-    TermLost,
     WrongEpoch,
 )
 from raft_actors.protocol.batches import Unreadable, encode_batch, join_batches, version_tag
@@ -390,8 +390,10 @@ class TestCommands:
             if end == "closed":
                 peer.close()
             elif end == "term lost":
-                news = application_messages.TERM_LOST.encode(TermLost(epoch=request.epoch, proposals=(number,)))
-                await peer.send((IpcKind.TERM_LOST, 0, news))
+                news = application_messages.LEADERSHIP_LOST.encode(
+                    LeadershipLost(epoch=request.epoch, proposals=(number,))
+                )
+                await peer.send((IpcKind.LEADERSHIP_LOST, 0, news))
             else:
                 await peer.send((IpcKind.PROPOSE_ANSWER, number, b"no answer at all"))
             answer = await submitted

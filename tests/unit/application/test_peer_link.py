@@ -19,7 +19,15 @@ from raft_actors.application.peer_link import PeerConnector, PeerLink
 from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Applied, Attach, NotLeader, NotReady, ReadAt, TermLost, WrongEpoch
+from raft_actors.protocol.application_messages import (
+    Applied,
+    Attach,
+    LeadershipLost,
+    NotLeader,
+    NotReady,
+    ReadAt,
+    WrongEpoch,
+)
 from raft_actors.protocol.frames import PROPOSED_CLASSES, IpcKind
 from tests.support.application.builders import EPOCH, apply_request, encoded, entry
 from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
@@ -39,14 +47,16 @@ class Application:
     def peer_attached(self, answer: application_messages.AttachAnswer) -> None:
         self.told.append(answer)
 
-    def peer_applies(self, request: application_messages.Apply, is_time_up: object) -> application_messages.ApplyAnswer:
+    def apply_entries(
+        self, request: application_messages.Apply, is_time_up: object
+    ) -> application_messages.ApplyAnswer:
         self.told.append(request)
         return self.answer
 
     def peer_rejects(self, number: int, rejection: application_messages.ProposeRejection) -> None:
         self.told.append((number, rejection))
 
-    def peer_lost_term(self, news: application_messages.TermLost) -> None:
+    def peer_lost_leadership(self, news: application_messages.LeadershipLost) -> None:
         self.told.append(news)
 
     def peer_gone(self) -> None:
@@ -152,11 +162,11 @@ class TestEntries:
 
         on_a_loop(scenario())
 
-    def test_term_lost_reaches_the_application(self) -> None:
+    def test_lost_leadership_reaches_the_application(self) -> None:
         async def scenario() -> None:
             async with connected() as pair:
-                news = TermLost(epoch=EPOCH, proposals=(4,))
-                await pair.peer.send((IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news)))
+                news = LeadershipLost(epoch=EPOCH, proposals=(4,))
+                await pair.peer.send((IpcKind.LEADERSHIP_LOST, 0, application_messages.LEADERSHIP_LOST.encode(news)))
                 pair.peer.close()
                 await pair.gone()
                 assert pair.application.told == [news, "gone"]
@@ -260,7 +270,7 @@ class TestDisconnection:
         [
             (IpcKind.ATTACH_ANSWER, b"no answer"),
             (IpcKind.APPLY, b"no entries"),
-            (IpcKind.TERM_LOST, b"no term"),
+            (IpcKind.LEADERSHIP_LOST, b"no term"),
             (IpcKind.PROPOSE_ANSWER, b""),
             (IpcKind.ATTACH, application_messages.ATTACH.encode(ATTACH)),
             (IpcKind.PROPOSE, b""),

@@ -17,19 +17,19 @@ from raft_actors.application.proposals import (
     DEADLINE,
     DUPLICATE,
     JOINED_TOO_MANY,
+    LEADERSHIP_LOST,
     PEER_CHANGED,
-    TERM_LOST,
     Proposal,
 )
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.application_messages import (
+    LeadershipLost,
     LogFull,
     NotLeader,
     Overloaded,
     ProposeRejection,
-    TermLost,
 )
 from raft_actors.protocol.batches import Retired, SequenceTaken, WindowExceeded, join_batches
 from raft_actors.protocol.client_messages import TooLarge
@@ -107,16 +107,16 @@ class TestAnswers:
     def test_lost_leadership_gives_unknown(self) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
-        host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
-        assert answers(host) == {1: TERM_LOST}
+        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
+        assert answers(host) == {1: LEADERSHIP_LOST}
         apply(host, 1, entry_of(proposal))
         assert answers(host) == {}
 
     def test_news_about_another_proposal_or_epoch_is_ignored(self) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
-        host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
-        host.term_lost(TermLost(epoch=OTHER_EPOCH, proposals=(proposal.number,)))
+        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
+        host.leadership_lost(LeadershipLost(epoch=OTHER_EPOCH, proposals=(proposal.number,)))
         host.proposal_rejected(proposal.number + 1, Overloaded())
         apply(host, 1, entry_of(proposal, term=3))
         assert answers(host) == {1: done(b"1", 1, term=3)}
@@ -306,7 +306,7 @@ class TestBatchesAndBounds:
         host.expire(10)
         assert answers(host) == {1: DEADLINE}
         assert host.next_proposal() is None
-        host.term_lost(TermLost(epoch=EPOCH, proposals=(given_up.number,)))
+        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(given_up.number,)))
         assert sequences_in(propose(host)) == [2]
 
     @pytest.mark.parametrize("end", ["applied", "rejected"])
@@ -402,9 +402,11 @@ def test_whatever_the_peer_says_a_caller_gets_one_answer(order: tuple[str, ...])
             case "apply":
                 apply(host, 1, entry_of(proposal))
             case _:
-                host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
+                host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
     host.expire(LATE_MS)
     assert answers(host) == {
-        1: {"reject": LogFull(is_disk=False, why="a long log"), "apply": done(b"1", 1), "lose": TERM_LOST}[order[0]]
+        1: {"reject": LogFull(is_disk=False, why="a long log"), "apply": done(b"1", 1), "lose": LEADERSHIP_LOST}[
+            order[0]
+        ]
     }
     assert host.waiting_count == 0

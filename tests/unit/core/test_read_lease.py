@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.core.effects import ProposalRejected, ProposalStarted, ReadConfirmed, ReadRejected
+from raft_actors.core.effects import ProposalAppended, ProposalRejected, ReadConfirmed, ReadRejected
 from raft_actors.core.entries import READ_LEASE_MS, Entry, Noop
 from raft_actors.core.events import (
     FreeSpaceMeasured,
@@ -210,7 +210,7 @@ def test_a_transfer_grants_no_lease_and_accepts_writes_until_the_lease_ends() ->
     peer = holding()
     assert not requests(peer.do(TransferRequested(now_ms=peer.now_ms, question_id=1, to=None)), TimeoutNow)
     assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
-    assert some(peer.wait(WAIT_MS - 1).propose(), ProposalStarted)
+    assert some(peer.wait(WAIT_MS - 1).propose(), ProposalAppended)
     assert replicated(peer) == 2
     assert requests(peer.wait(1).beat(), TimeoutNow)
     assert some(peer.propose(), ProposalRejected)

@@ -13,9 +13,9 @@ import pytest
 from raft_actors.core.effects import (
     DropReason,
     Effect,
+    ProposalAppended,
     ProposalRejected,
     ProposalRejection,
-    ProposalStarted,
     ReadConfirmed,
     RestartElectionTimer,
     RoleChanged,
@@ -199,7 +199,7 @@ class TestGivingUp:
         assert some(peer.propose(), ProposalRejected)
         effects = peer.wait(1).beat()
         assert (ended(effects).done, ended(effects).why) == (False, TransferEnd.GIVEN_UP)
-        assert some(peer.propose(), ProposalStarted)
+        assert some(peer.propose(), ProposalAppended)
 
     def test_any_event_after_the_timeout_ends_the_transfer(self) -> None:
         peer = steady_state_leader(log=LOG)
@@ -228,7 +228,7 @@ class TestGivingUp:
         assert group.campaign(1, 2)
         group.beat(1, 0, 2)
         assert group.campaign(0, 1, 2)
-        assert some(group[0].propose(), ProposalStarted)
+        assert some(group[0].propose(), ProposalAppended)
 
 
 class TestTheTarget:

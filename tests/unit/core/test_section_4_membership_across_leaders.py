@@ -15,7 +15,7 @@ from raft_actors.core.effects import (
     ChangeRejection,
     ChangeStarted,
     CommitAdvanced,
-    ProposalStarted,
+    ProposalAppended,
     RoleChanged,
     SendRequest,
 )
@@ -179,7 +179,7 @@ class TestALeaderRemovesItself:
         place = started(change(group[0], remove(0))).index
         group[0].sync()
         assert group.leads(0)
-        assert some(group[0].propose(), ProposalStarted), "it takes commands meanwhile"
+        assert some(group[0].propose(), ProposalAppended), "it takes commands meanwhile"
         for count, member in enumerate(others, 1):
             assert group.leads(0), "it left too early"
             assert group.commit(0) == 2, "it counted itself"

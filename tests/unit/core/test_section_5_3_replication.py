@@ -15,9 +15,9 @@ from raft_actors.core.effects import (
     Dropped,
     DropReason,
     Persist,
+    ProposalAppended,
     ProposalRejected,
     ProposalRejection,
-    ProposalStarted,
     SendRequest,
 )
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Command, Noop
@@ -60,7 +60,7 @@ class TestProposing:
             1: record.entries,
             2: record.entries,
         }
-        assert only(effects, ProposalStarted) == ProposalStarted(proposal_id=5, index=1, term=1)
+        assert only(effects, ProposalAppended) == ProposalAppended(proposal_id=5, index=1, term=1)
 
     def test_only_the_leader_takes_proposals_and_others_say_who_it_is(self) -> None:
         effects = follower(leader=2).propose(proposal_id=5)
@@ -70,20 +70,20 @@ class TestProposing:
         """A leader without a quorum would collect forever."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         peer = steady_state_leader(settings=room_for_two)
-        assert some(peer.propose(), ProposalStarted)
-        assert some(peer.propose(), ProposalStarted)
+        assert some(peer.propose(), ProposalAppended)
+        assert some(peer.propose(), ProposalAppended)
         assert peer.propose() == [ProposalRejected(proposal_id=1, reason=ProposalRejection.OVERLOADED, leader=0)]
         peer.sync()
         peer.accepted(1)  # the newest append to it carries both
-        assert some(peer.propose(), ProposalStarted)
+        assert some(peer.propose(), ProposalAppended)
 
     def test_urgent_proposals_have_their_own_allowance(self) -> None:
         """A lease renewal must not be rejected because other writes have filled the limit."""
         full = replace(SETTINGS, uncommitted_bytes_max=ENTRY_OVERHEAD_BYTES + 1)
         peer = steady_state_leader(settings=full)
-        assert some(peer.propose(), ProposalStarted)
+        assert some(peer.propose(), ProposalAppended)
         assert only(peer.propose(), ProposalRejected).reason is ProposalRejection.OVERLOADED
-        assert some(peer.propose(is_urgent=True), ProposalStarted)
+        assert some(peer.propose(is_urgent=True), ProposalAppended)
         too_much = bytes(URGENT_BYTES_MAX)
         assert only(peer.propose(too_much, is_urgent=True), ProposalRejected).reason is ProposalRejection.OVERLOADED
 
@@ -98,7 +98,7 @@ class TestProposing:
         assert peer.state.commit_index == peer.state.log.last.index
         assert only(peer.propose(), ProposalRejected).reason is ProposalRejection.OVERLOADED
         peer.sync()
-        assert some(peer.propose(), ProposalStarted)
+        assert some(peer.propose(), ProposalAppended)
 
     def test_entries_left_over_from_earlier_terms_count_against_the_limit(self) -> None:
         full = replace(SETTINGS, uncommitted_bytes_max=3 * ENTRY_OVERHEAD_BYTES)

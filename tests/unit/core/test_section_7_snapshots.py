@@ -13,9 +13,9 @@ from raft_actors.core.effects import (
     Compact,
     ConfigurationChanged,
     DropReason,
+    DropRequest,
     FetchSnapshot,
     Persist,
-    Reject,
     Reset,
     SendReply,
     StateReplaced,
@@ -319,13 +319,13 @@ class TestTheReceiver:
         peer = follower(log=TEN, commit=8)
         before = peer.state.log.last
         effects = peer.ask(request_)
-        assert only(effects, Reject).reason is reason
+        assert only(effects, DropRequest).reason is reason
         assert not some(effects, FetchSnapshot)
         assert peer.state.log.last == before
 
     def test_a_term_below_that_of_what_is_committed_is_dropped(self):
         peer = follower(log=log_of(5, 5), term=5, commit=2)
-        assert only(peer.ask(offer(5, snapshot(2, 20))), Reject).reason is DropReason.MALFORMED
+        assert only(peer.ask(offer(5, snapshot(2, 20))), DropRequest).reason is DropReason.MALFORMED
 
     def test_installing_a_snapshot_ends_a_campaign(self):
         """The snapshot's configuration may no longer list this member."""
@@ -341,7 +341,7 @@ class TestTheReceiver:
 
     def test_a_second_leader_of_the_term_is_dropped(self):
         peer = follower(log=TEN, leader=1)
-        assert only(peer.ask(offer(1, snapshot(1, 20)), 2), Reject).reason is DropReason.SECOND_LEADER
+        assert only(peer.ask(offer(1, snapshot(1, 20)), 2), DropRequest).reason is DropReason.SECOND_LEADER
 
 
 class TestTheLogChangesDuringAFetch:
@@ -403,7 +403,7 @@ class TestAppendEntriesBelowTheBase:
 
     def test_another_entry_at_the_base_is_rejected(self):
         effects = self.compacted().ask(append(2, EntryId(1, 7), (entry(2, 8), entry(2, 9))))
-        assert only(effects, Reject).reason is DropReason.CONFLICTS_WITH_COMMITTED
+        assert only(effects, DropRequest).reason is DropReason.CONFLICTS_WITH_COMMITTED
 
     def test_a_rejection_gives_a_hint_within_the_remaining_log(self):
         peer = self.compacted()

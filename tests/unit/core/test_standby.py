@@ -120,7 +120,7 @@ class TestTheActiveVoters:
     def test_all_voters_are_active_until_an_entry_of_the_term_is_committed(self) -> None:
         peer = leader(5, log=log_of(1), settings=THRIFTY)
         assert peer.state.leading is not None
-        peer.state.leading.waits_until_ms = peer.now_ms + 1  # as for a read lease of an earlier term
+        peer.state.leading.commit_not_before_ms = peer.now_ms + 1  # as for a read lease of an earlier term
         for member in range(1, 5):
             peer.accepted(member)
         assert set(entries_sent(peer.propose())) == {1, 2, 3, 4}

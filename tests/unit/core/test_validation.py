@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.core.effects import ChangeRejected, ChangeStarted, Dropped, DropReason, Reject, SendReply
+from raft_actors.core.effects import ChangeRejected, ChangeStarted, Dropped, DropReason, DropRequest, SendReply
 from raft_actors.core.entries import Command, Configuration, Entry, Noop
 from raft_actors.core.events import HelloReceived, ReplyReceived, RequestReceived
 from raft_actors.core.invariants import check_state
@@ -296,7 +296,7 @@ def test_nothing_from_outside_breaks_an_invariant_and_each_request_is_answered_o
             case "request":
                 effects = step(peer.state, RequestReceived(now_ms=peer.now_ms, request_id=number, envelope=message))
                 check_state(peer.state)
-                answers = [*some(effects, SendReply), *some(effects, Reject)]
+                answers = [*some(effects, SendReply), *some(effects, DropRequest)]
                 assert [answer.request_id for answer in answers] == [number]
             case "reply":
                 peer.do(ReplyReceived(now_ms=peer.now_ms, rpc_id=peer.state.last_rpc_id, envelope=message))

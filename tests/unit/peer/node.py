@@ -64,7 +64,7 @@ class Unreachable:
         if self.failure is not None:
             raise self.failure
 
-    def know(self, others: tuple[MemberId, ...]) -> None:
+    def set_others(self, others: tuple[MemberId, ...]) -> None:
         self.known = others
 
     def close(self) -> None:

@@ -219,12 +219,12 @@ class TestRequestsFromTheApplication:
         link.read_answered(2, None)
         assert client.take() == IpcFrame(kind=IpcKind.READ_ANSWER, number=2, payload=b"")
 
-    def test_term_lost_reaches_the_application(self, harness: Harness) -> None:
+    def test_lost_leadership_reaches_the_application(self, harness: Harness) -> None:
         client, link = harness.attach()
-        news = application_messages.TermLost(epoch=EPOCH, proposals=(3,))
-        link.term_lost(news)
+        news = application_messages.LeadershipLost(epoch=EPOCH, proposals=(3,))
+        link.leadership_lost(news)
         told = client.take()
-        assert (told.kind, application_messages.TERM_LOST.decode(told.payload)) == (IpcKind.TERM_LOST, news)
+        assert (told.kind, application_messages.LEADERSHIP_LOST.decode(told.payload)) == (IpcKind.LEADERSHIP_LOST, news)
 
 
 class TestEntries:
@@ -251,7 +251,7 @@ class TestEntries:
         assert ended == [None, None]
         link.apply(call(3), ended.append)  # the daemon does not know yet
         assert ended == [None, None, None]
-        link.term_lost(application_messages.TermLost(epoch=EPOCH, proposals=(3,)))
+        link.leadership_lost(application_messages.LeadershipLost(epoch=EPOCH, proposals=(3,)))
         link.close()
         harness.listener.close(LONG_S)
         assert harness.host.gone == [link]
@@ -365,7 +365,7 @@ class TestMalformed:
             encode_frame(IpcKind.APPLY_ANSWER, 1, b"no answer"),
             encode_frame(IpcKind.APPLY_ANSWER, 1, b""),
             encode_frame(IpcKind.ATTACH_ANSWER, 0, b""),
-            encode_frame(IpcKind.TERM_LOST, 0, b""),
+            encode_frame(IpcKind.LEADERSHIP_LOST, 0, b""),
         ],
         ids=["no frame", "attach", "apply answer", "no apply answer", "attach answer", "term lost"],
     )

@@ -11,7 +11,15 @@ import pytest
 from raft_actors.core.log import Log
 from raft_actors.core.types import LogIndex
 from raft_actors.peer.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
-from raft_actors.protocol.application_messages import Applied, Checkpoint, Epoch, Gap, Stopped, TermLost, WrongEpoch
+from raft_actors.protocol.application_messages import (
+    Applied,
+    Checkpoint,
+    Epoch,
+    Gap,
+    LeadershipLost,
+    Stopped,
+    WrongEpoch,
+)
 from tests.support.core.builders import entry
 
 EPOCH, OTHER = Epoch(b"e" * 16), Epoch(b"f" * 16)
@@ -156,7 +164,7 @@ class TestProposals:
         feed = feed_of()
         feed.appended(LogIndex(1), 41)
         feed.appended(LogIndex(2), 42)
-        assert feed.leadership_ended() == TermLost(epoch=EPOCH, proposals=(41, 42))
+        assert feed.leadership_ended() == LeadershipLost(epoch=EPOCH, proposals=(41, 42))
         assert next_call(feed).proposals == {}
         assert feed.leadership_ended() is None
 

@@ -49,7 +49,7 @@ class TestFormat:
             "PROPOSE_ANSWER": 6,
             "READ": 7,
             "READ_ANSWER": 8,
-            "TERM_LOST": 9,
+            "LEADERSHIP_LOST": 9,
             "ASK_SLICE": 10,
             "SLICE": 11,
             "SLICE_REJECTED": 12,

@@ -61,7 +61,7 @@ def check_host(host: ApplicationHost, name: str) -> None:
     _require(name, "commands of waiting attempts", commands_waiting, limits.attempts_waiting_commands_max)
     bytes_waiting = sum(each.attempt.size_bytes for each in waiting)
     _require(name, "bytes of waiting attempts", bytes_waiting, limits.attempts_waiting_bytes_max)
-    classes = Counter(entry[0].attempt.write_class for entry in proposals._handed.values())
+    classes = Counter(entry[0].attempt.write_class for entry in proposals._in_flight.values())
     _require(name, "open proposals of a class", max(classes.values(), default=0), limits.proposals_in_flight_max)
     _require(name, "remembered attempts", len(proposals._ended), limits.attempts_remembered_max)
     _require(name, "checkpoints", len(host._state_hash._checkpoints), host._state_hash._checkpoints_max)
