@@ -29,8 +29,8 @@ from raft_actors.application.proposals import EndedAttempts, Proposal, Proposals
 from raft_actors.application.reads import ReadLease, Reads
 from raft_actors.application.sessions import Sessions
 from raft_actors.application.settings import (
-    CHECKPOINT_INTERVAL,
-    CHECKPOINT_PERIOD_MS,
+    HASH_POINT_INTERVAL,
+    HASH_POINT_PERIOD_MS,
     HostLimits,
     SessionLimits,
     Ticket,
@@ -44,9 +44,9 @@ from raft_actors.protocol.application_messages import (
     Applied,
     Apply,
     ApplyAnswer,
-    Checkpoint,
     Epoch,
     Gap,
+    HashPoint,
     LeadershipLost,
     ProposeRejection,
     Provenance,
@@ -69,23 +69,23 @@ _KINDS: Final[dict[type[Payload], int]] = {Command: 0, Noop: 1, Configuration: 2
 class StateHash:
     """The running hash of all applied entries: h = XXH3(h, index, term, stamp, kind, payload, encoded results).
 
-    A *checkpoint* is the hash at a multiple of `CHECKPOINT_INTERVAL`, or at the first entry of a new
-    `CHECKPOINT_PERIOD_MS` of log time. The latest checkpoints are kept for the comparison with other members. The hash
+    A *hash point* is the hash at a multiple of `HASH_POINT_INTERVAL`, or at the first entry of a new
+    `HASH_POINT_PERIOD_MS` of log time. The latest hash points are kept for the comparison with other members. The hash
     finds accidents, not enemies: a client could choose commands that collide.
     """
 
-    def __init__(self, checkpoints_max: int) -> None:
-        self._checkpoints_max = checkpoints_max
+    def __init__(self, hash_points_max: int) -> None:
+        self._hash_points_max = hash_points_max
         self.value = BEGINNING
         """The state hash up to the last entry applied."""
-        self._checkpoints: OrderedDict[LogIndex, bytes] = OrderedDict()
+        self._hash_points: OrderedDict[LogIndex, bytes] = OrderedDict()
         self._period = 0
-        """The period of the newest checkpoint. A restored state lacks it, which only adds a checkpoint."""
+        """The period of the newest hash point. A restored state lacks it, which only adds a hash point."""
 
     def restore(self, value: bytes) -> None:
-        """Continue from a snapshot's state hash, and drop the earlier checkpoints."""
+        """Continue from a snapshot's state hash, and drop the earlier hash points."""
         self.value = value
-        self._checkpoints.clear()
+        self._hash_points.clear()
 
     def extend(self, entry: Entry, batches: bytes, results: bytes) -> None:
         """The next entry was applied; `results` are its encoded outcomes."""
@@ -95,17 +95,17 @@ class StateHash:
         state_hash.update(batches)
         state_hash.update(results)
         self.value = state_hash.digest()
-        if entry.index % CHECKPOINT_INTERVAL == 0 or entry.stamp_ms // CHECKPOINT_PERIOD_MS > self._period:
-            self._period = entry.stamp_ms // CHECKPOINT_PERIOD_MS
-            self._checkpoints[entry.index] = self.value
-            if len(self._checkpoints) > self._checkpoints_max:
-                self._checkpoints.popitem(last=False)
+        if entry.index % HASH_POINT_INTERVAL == 0 or entry.stamp_ms // HASH_POINT_PERIOD_MS > self._period:
+            self._period = entry.stamp_ms // HASH_POINT_PERIOD_MS
+            self._hash_points[entry.index] = self.value
+            if len(self._hash_points) > self._hash_points_max:
+                self._hash_points.popitem(last=False)
 
-    def checkpoints(self, first: LogIndex, last: LogIndex) -> tuple[Checkpoint, ...]:
-        """The kept checkpoints from `first` to `last`, both included, in order."""
+    def hash_points(self, first: LogIndex, last: LogIndex) -> tuple[HashPoint, ...]:
+        """The kept hash points from `first` to `last`, both included, in order."""
         return tuple(
-            Checkpoint(index=index, state_hash=state_hash)
-            for index, state_hash in self._checkpoints.items()
+            HashPoint(index=index, state_hash=state_hash)
+            for index, state_hash in self._hash_points.items()
             if first <= index <= last
         )
 
@@ -119,7 +119,7 @@ ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
 """Limit on the results of one query call, which only the last result may exceed. A thousand large values at once would
 delay all other callers of this member."""
 
-NOTHING_AGREED: Final = Checkpoint(index=LogIndex(0), state_hash=bytes(STATE_HASH_BYTES))
+NOTHING_AGREED: Final = HashPoint(index=LogIndex(0), state_hash=bytes(STATE_HASH_BYTES))
 """Stored in a snapshot if the members have not yet agreed on any state hash."""
 
 PEER_GONE: Final = Unknown(why="this member's peer went away; ask another member")
@@ -164,7 +164,7 @@ class ApplicationHost:
         self._machine = machine
         self._batch_machine = BatchMachine(machine)
         self._sessions = Sessions(sessions)
-        self._state_hash = StateHash(limits.checkpoints_max)
+        self._state_hash = StateHash(limits.hash_points_max)
         ended = EndedAttempts(limits.attempts_remembered_max) if ended is None else ended
         self._proposals = Proposals(limits, ended, None if versions is None else versions.own)
         self._versions = versions
@@ -217,13 +217,13 @@ class ApplicationHost:
         """The log time at which the machine next needs an entry; None if nothing is due."""
         return self._reported("next_due_ms")
 
-    def checkpoints(self) -> tuple[Checkpoint, ...]:
+    def hash_points(self) -> tuple[HashPoint, ...]:
         """The state hashes kept for comparison with other members, oldest first. The last is the current hash: in an
         idle group, no apply call would tell it to the peer."""
         if self.applied_index == 0:
             return ()
-        earlier = self._state_hash.checkpoints(LogIndex(0), LogIndex(self.applied_index - 1))
-        return *earlier, Checkpoint(index=self.applied_index, state_hash=self.state_hash)
+        earlier = self._state_hash.hash_points(LogIndex(0), LogIndex(self.applied_index - 1))
+        return *earlier, HashPoint(index=self.applied_index, state_hash=self.state_hash)
 
     def take_answers(self) -> tuple[list[tuple[Ticket, Answer]], list[tuple[Ticket, QueryAnswer]]]:
         """Returns the answers collected since the last call: those for attempts, and those for queries."""
@@ -273,7 +273,7 @@ class ApplicationHost:
         return Applied(
             applied_index=self.applied_index,
             state_hash=self._state_hash.value,
-            checkpoints=self._state_hash.checkpoints(request.first_index, last_index),
+            hash_points=self._state_hash.hash_points(request.first_index, last_index),
             next_due_ms=self.next_due_ms(),
             state_bytes=self._reported("size_bytes"),
         )
@@ -295,7 +295,7 @@ class ApplicationHost:
         if self.stopped is None or not self.stopped.wants_snapshot:
             self._raise_if_stopped()
         agreed = provenance.agreed
-        # `agreed` is the last checkpoint on which a majority agreed. This state may not have reached it yet.
+        # `agreed` is the last hash point on which a majority agreed. This state may not have reached it yet.
         if agreed is None or agreed.index > self.applied_index:
             agreed = NOTHING_AGREED
         fields: list[int | bytes | str] = (
@@ -508,7 +508,7 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
         )
     return Provenance(
         computed_by=DirectoryId(computed_by),
-        agreed=Checkpoint(index=LogIndex(agreed), state_hash=state_hash) if agreed else None,  # 0: `NOTHING_AGREED`
+        agreed=HashPoint(index=LogIndex(agreed), state_hash=state_hash) if agreed else None,  # 0: `NOTHING_AGREED`
     )
 
 

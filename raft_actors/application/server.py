@@ -228,7 +228,7 @@ class ApplicationServer:
                 epoch=self._epoch,
                 cluster_id=self._cluster_id,
                 applied_index=self.host.applied_index if self.host is not None else LogIndex(0),
-                checkpoints=self.host.checkpoints() if self.host is not None else (),
+                hash_points=self.host.hash_points() if self.host is not None else (),
                 provenance=self.host.provenance if self.host is not None else None,
                 machine_version=None if self.versions is None else self.versions.own,
             )

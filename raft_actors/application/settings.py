@@ -110,9 +110,9 @@ def _decode_any_version(data: bytes) -> ApplicationSettings:
 Ticket = NewType("Ticket", int)
 """The number that actor.py gives to one waiting caller, and never reuses. Each ticket gets exactly one answer."""
 
-CHECKPOINT_INTERVAL: Final = 1_024
+HASH_POINT_INTERVAL: Final = 1_024
 """Members compare their state hashes at each multiple of this index; a constant, as all must use the same."""
-CHECKPOINT_PERIOD_MS: Final = 3_000
+HASH_POINT_PERIOD_MS: Final = 3_000
 """Members also compare at the first entry of each such period of log time, because 1,024 entries may take hours."""
 
 
@@ -141,8 +141,8 @@ class HostLimits:
     """Ended attempts whose late duplicates are recognised; some seconds of a fully loaded server."""
     reads_waiting_max: int = 10_000
     """Calls with queries that wait for their index; then `Overloaded`."""
-    checkpoints_max: int = 64
-    """The number of the newest checkpoints that are kept for comparison."""
+    hash_points_max: int = 64
+    """The number of the newest hash points that are kept for comparison."""
 
     def __post_init__(self) -> None:
         require_positive(self)

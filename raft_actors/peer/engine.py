@@ -473,7 +473,7 @@ class PeerEngine:
         self.feed.attach(request.epoch, applied_index)
         if has_our_state:
             self.state_hashes.attached(applied_index, request.provenance)
-            self.state_hashes.computed(request.checkpoints)
+            self.state_hashes.computed(request.hash_points)
         self._ports.note("application", {"attached_at": applied_index})
         self._ports.tick_soon()
         return application_messages.Attached(

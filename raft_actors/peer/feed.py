@@ -22,9 +22,9 @@ from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import (
     Applied,
     ApplyAnswer,
-    Checkpoint,
     Epoch,
     Gap,
+    HashPoint,
     LeadershipLost,
     Stopped,
     WrongEpoch,
@@ -155,8 +155,8 @@ class ApplicationFeed:
 
     def answered(
         self, call_id: int, answer: ApplyAnswer, last_index: LogIndex, now_ms: int
-    ) -> tuple[Checkpoint, ...] | Stopped:
-        """Handle an answer. Returns its checkpoints, or `Stopped` if the machine raised and this member must fail.
+    ) -> tuple[HashPoint, ...] | Stopped:
+        """Handle an answer. Returns its hash points, or `Stopped` if the machine raised and this member must fail.
 
         `last_index`: the end of the log.
         """
@@ -164,13 +164,13 @@ class ApplicationFeed:
             return ()  # a stale call, such as one of an earlier epoch
         del self._under_way[call_id]
         match answer:
-            case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
+            case Applied(applied_index=applied_index, hash_points=hash_points, next_due_ms=due_ms):
                 self.applied_index, self._entry_due_ms = max(self.applied_index, applied_index), due_ms
                 self.state_bytes, self.last_answer = answer.state_bytes, answer
                 self._note_progress(last_index, now_ms)
                 for index in [index for index in self._proposals if index <= applied_index]:
                     del self._proposals[index]
-                return checkpoints
+                return hash_points
             case Gap(applied_index=applied_index):
                 self._under_way.clear()  # the other calls in flight hit the same gap
                 self.next_index = LogIndex(applied_index + 1)

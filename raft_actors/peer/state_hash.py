@@ -1,25 +1,25 @@
 """Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
 An *application* is the process with a member's state machine. Every application hashes each entry *and its results*
-into a running state hash. A *checkpoint* is that hash together with its log index. Members report their
-checkpoints to the leader. A checkpoint is *agreed* once a majority of the voters has reported it, and the leader then
+into a running state hash. A *hash point* is that hash together with its log index. Members report their
+hash points to the leader. A hash point is *agreed* once a majority of the voters has reported it, and the leader then
 announces it to all members. For example, with the voters A, B and C at index 1,024:
 
     A reports x    nothing is known yet
     B reports y    the leader is *in doubt*: the reports differ, and none is agreed
     C reports x    x is agreed; B hears of that, and fails
 
-Only a member that differs from an agreed checkpoint fails, because an early minority may be right. A leader in doubt
+Only a member that differs from an agreed hash point fails, because an early minority may be right. A leader in doubt
 rejects proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
 
 A copied state is no independent evidence. If C had restored B's snapshot, C would report y too, and one wrong member
 would outvote A. So each report names the member that *computed* the state, by the id of its data directory, and each
 such member counts once. A restored state is attributed to the member that computed it until the state matches a later
-agreed checkpoint. A checkpoint that all voters report is agreed regardless of its origin, since no voter is outvoted.
+agreed hash point. A hash point that all voters report is agreed regardless of its origin, since no voter is outvoted.
 
-Members need no message and no write to choose the same indexes. An application makes a checkpoint every 1,024 entries
+Members need no message and no write to choose the same indexes. An application makes a hash point every 1,024 entries
 and every 3 s of log time (application/host.py). A member adds one at the index where its application has stayed for a
-second, which in an idle group is the end of the log. Only hashes of the same index are compared, so a checkpoint that
+second, which in an idle group is the end of the log. Only hashes of the same index are compared, so a hash point that
 no other member makes is harmless. Once the end of the log is agreed, an idle group sends no more reports.
 
 `OwnHashes` is every member's side of this, and `HashComparison` is the leader's. The peer's engine drives `HashWatch`,
@@ -36,14 +36,14 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.effects import RoleChanged
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
-from raft_actors.protocol.application_messages import DIVERGED, Applied, Checkpoint, ClusterId, Provenance
+from raft_actors.protocol.application_messages import DIVERGED, Applied, ClusterId, HashPoint, Provenance
 from raft_actors.protocol.codec import Codec
 from raft_actors.protocol.rejections import InDoubt
 
 T = TypeVar("T")
 
 KEPT_MAX: Final = 64
-"""Most checkpoints kept without agreement, and most indexes compared at a time; the oldest are dropped."""
+"""Most hash points kept without agreement, and most indexes compared at a time; the oldest are dropped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,60 +56,60 @@ class HashReport:
     computed_by: DirectoryId
     """The member that computed the state: the reporter, or the member whose snapshot the reporter restored."""
     agreed: bool
-    """False in a report: `checkpoints` are the sender's own. True in an announcement: `checkpoints` are agreed."""
-    checkpoints: tuple[Checkpoint, ...]
+    """False in a report: `hash_points` are the sender's own. True in an announcement: `hash_points` are agreed."""
+    hash_points: tuple[HashPoint, ...]
 
 
 HASH_REPORT: Final[Codec[HashReport]] = Codec(HashReport, version=1)
 
 
 class OwnHashes:
-    """Checks this member's checkpoints against the agreed ones. At each index, either of the two may arrive first."""
+    """Checks this member's hash points against the agreed ones. At each index, either of the two may arrive first."""
 
     def __init__(self) -> None:
         self._awaiting_agreement: dict[LogIndex, bytes] = {}
         """The hashes that our application computed, and that we keep reporting to the leader."""
         self._agreed_hashes: dict[LogIndex, bytes] = {}
         """The hashes that the leader announced. Our application may not have reached their indexes yet."""
-        self.confirmed: Checkpoint | None = None
-        """Our newest checkpoint that matched an agreed checkpoint."""
+        self.confirmed: HashPoint | None = None
+        """Our newest hash point that matched an agreed hash point."""
 
-    def to_report(self) -> tuple[Checkpoint, ...]:
-        """Returns the checkpoints to keep reporting until they are agreed, oldest first."""
+    def to_report(self) -> tuple[HashPoint, ...]:
+        """Returns the hash points to keep reporting until they are agreed, oldest first."""
         return tuple(
-            Checkpoint(index=index, state_hash=state_hash)
+            HashPoint(index=index, state_hash=state_hash)
             for index, state_hash in sorted(self._awaiting_agreement.items())
         )
 
     def reset(self) -> None:
-        """Forget the computed checkpoints, because the state was replaced. Agreed checkpoints remain."""
+        """Forget the computed hash points, because the state was replaced. Agreed hash points remain."""
         self._awaiting_agreement.clear()
 
-    def record_computed(self, checkpoint: Checkpoint) -> Checkpoint | None:
-        """Record our own checkpoint. Returns the agreed checkpoint if it differs: this member must then fail."""
-        agreed_hash = self._agreed_hashes.get(checkpoint.index)
+    def record_computed(self, hash_point: HashPoint) -> HashPoint | None:
+        """Record our own hash point. Returns the agreed hash point if it differs: this member must then fail."""
+        agreed_hash = self._agreed_hashes.get(hash_point.index)
         if agreed_hash is None:
-            self._awaiting_agreement[checkpoint.index] = checkpoint.state_hash
+            self._awaiting_agreement[hash_point.index] = hash_point.state_hash
             _forget_oldest(self._awaiting_agreement)
-        elif agreed_hash != checkpoint.state_hash:
-            return Checkpoint(index=checkpoint.index, state_hash=agreed_hash)
-        elif self.confirmed is None or self.confirmed.index < checkpoint.index:
-            self.confirmed = checkpoint  # this member lagged, and heard of the agreement first
+        elif agreed_hash != hash_point.state_hash:
+            return HashPoint(index=hash_point.index, state_hash=agreed_hash)
+        elif self.confirmed is None or self.confirmed.index < hash_point.index:
+            self.confirmed = hash_point  # this member lagged, and heard of the agreement first
         return None
 
-    def record_agreed(self, checkpoint: Checkpoint) -> bool:
-        """Record an agreed checkpoint. Returns False if ours differs: this member must then fail."""
-        self._agreed_hashes[checkpoint.index] = checkpoint.state_hash
+    def record_agreed(self, hash_point: HashPoint) -> bool:
+        """Record an agreed hash point. Returns False if ours differs: this member must then fail."""
+        self._agreed_hashes[hash_point.index] = hash_point.state_hash
         _forget_oldest(self._agreed_hashes)
-        own = self._awaiting_agreement.pop(checkpoint.index, None)
-        if own == checkpoint.state_hash:
-            self.confirmed = checkpoint
-        for index in [index for index in self._awaiting_agreement if index < checkpoint.index]:
+        own = self._awaiting_agreement.pop(hash_point.index, None)
+        if own == hash_point.state_hash:
+            self.confirmed = hash_point
+        for index in [index for index in self._awaiting_agreement if index < hash_point.index]:
             del self._awaiting_agreement[index]  # in a hash chain, a match implies that all earlier points match
-        return own is None or own == checkpoint.state_hash
+        return own is None or own == hash_point.state_hash
 
     def report_confirmed_again(self) -> None:
-        """Report the last agreed checkpoint again: a new leader that does not know it could stay in doubt for ever."""
+        """Report the last agreed hash point again: a new leader that does not know it could stay in doubt for ever."""
         if self.confirmed is not None:
             self._awaiting_agreement.setdefault(self.confirmed.index, self.confirmed.state_hash)
 
@@ -118,8 +118,8 @@ class OwnHashes:
 class HashComparison:
     """What a leader knows of all members' state hashes. Starts empty with each leadership: members report again."""
 
-    agreed: Checkpoint | None = None
-    """The newest agreed checkpoint."""
+    agreed: HashPoint | None = None
+    """The newest agreed hash point."""
     disputed_index: LogIndex | None = None
     """The lowest index at which reports differ and none is agreed. Any thread may read it."""
     _reports: dict[LogIndex, dict[DirectoryId, tuple[bytes, DirectoryId]]] = field(default_factory=dict)
@@ -128,30 +128,30 @@ class HashComparison:
     def add_report(
         self,
         directory: DirectoryId,
-        checkpoint: Checkpoint,
+        hash_point: HashPoint,
         voters: Collection[DirectoryId],
         *,
         computed_by: DirectoryId,
     ) -> bool:
         """Record one member's state hash. Returns True if this report makes it agreed (once per index)."""
-        is_decided = self.agreed is not None and checkpoint.index <= self.agreed.index
+        is_decided = self.agreed is not None and hash_point.index <= self.agreed.index
         if is_decided or directory not in voters:
             return False
-        at_index = self._reports.setdefault(checkpoint.index, {})
-        at_index[directory] = checkpoint.state_hash, computed_by
+        at_index = self._reports.setdefault(hash_point.index, {})
+        at_index[directory] = hash_point.state_hash, computed_by
         reports = [at_index[voter] for voter in voters if voter in at_index]
         # Voters whose states were computed by the same member count as one.
-        independent_origins = {origin for state_hash, origin in reports if state_hash == checkpoint.state_hash}
+        independent_origins = {origin for state_hash, origin in reports if state_hash == hash_point.state_hash}
         is_unanimous = len(reports) == len(voters) and all(
-            state_hash == checkpoint.state_hash for state_hash, _ in reports
+            state_hash == hash_point.state_hash for state_hash, _ in reports
         )
         if len(independent_origins) >= majority(len(voters)) or is_unanimous:
-            self.agreed = checkpoint
-            for index in [index for index in self._reports if index <= checkpoint.index]:
+            self.agreed = hash_point
+            for index in [index for index in self._reports if index <= hash_point.index]:
                 del self._reports[index]
         _forget_oldest(self._reports)
         self.disputed_index = min(filter(self._is_disputed, self._reports), default=None)
-        return self.agreed == checkpoint
+        return self.agreed == hash_point
 
     def _is_disputed(self, index: LogIndex) -> bool:
         return len({state_hash for state_hash, _ in self._reports[index].values()}) > 1
@@ -187,14 +187,14 @@ class HashWatch:
         self._comparison = HashComparison()
         self._computed_by = state.directory_id
         """The member to which our application's state is attributed: this member, unless the state was restored from a
-        snapshot and has matched no agreed checkpoint since."""
+        snapshot and has matched no agreed hash point since."""
         self._restored_index = LogIndex(0)
         """The applied index with which a restored state attached; 0 for a state that was not restored. Agreement up to
-        this index does not confirm that state: it may have diverged between the agreed checkpoint and the snapshot."""
-        self._polled: Checkpoint | None = None
+        this index does not confirm that state: it may have diverged between the agreed hash point and the snapshot."""
+        self._polled: HashPoint | None = None
         """Our application's state hash at the previous `poll`."""
-        self._at_rest: Checkpoint | None = None
-        """The last state hash that became a checkpoint because two polls in a row found it."""
+        self._at_rest: HashPoint | None = None
+        """The last state hash that became a hash point because two polls in a row found it."""
 
     @property
     def in_doubt(self) -> bool:
@@ -219,8 +219,8 @@ class HashWatch:
         """Begin anew with an application that has attached. `provenance` says who computed its state; None means that
         the application applied every entry itself.
 
-        The previous application's checkpoints are dropped, so that they are never reported as this one's work. The
-        engine calls `computed` next, with the new application's checkpoints.
+        The previous application's hash points are dropped, so that they are never reported as this one's work. The
+        engine calls `computed` next, with the new application's hash points.
         """
         self._own.reset()
         self._polled = self._at_rest = None
@@ -231,23 +231,23 @@ class HashWatch:
         """Returns the provenance to write into a snapshot of our application's state."""
         return Provenance(computed_by=self._computed_by, agreed=self._own.confirmed)
 
-    def computed(self, checkpoints: Iterable[Checkpoint]) -> None:
-        """Record checkpoints that our application has passed; it repeats them when it attaches."""
+    def computed(self, hash_points: Iterable[HashPoint]) -> None:
+        """Record hash points that our application has passed; it repeats them when it attaches."""
         has_any = False
-        for checkpoint in checkpoints:
+        for hash_point in hash_points:
             has_any = True
-            if self._own.record_computed(checkpoint) is not None:
-                self._fail_as_diverged(checkpoint)
+            if self._own.record_computed(hash_point) is not None:
+                self._fail_as_diverged(hash_point)
                 return
-            self._count_as_own_if_confirmed(checkpoint)
+            self._count_as_own_if_confirmed(hash_point)
         if has_any:
             self.send_report()
 
     def poll(self, answer: Applied | None) -> None:
-        """Make a checkpoint if our application has come to rest, and repeat the report, which may have been lost. Call
+        """Make a hash point if our application has come to rest, and repeat the report, which may have been lost. Call
         this once a second, with the application's latest answer."""
         previous = self._polled
-        current = None if answer is None else Checkpoint(index=answer.applied_index, state_hash=answer.state_hash)
+        current = None if answer is None else HashPoint(index=answer.applied_index, state_hash=answer.state_hash)
         self._polled = current
         if current is not None and current == previous and current != self._at_rest:
             self._at_rest = current
@@ -256,64 +256,64 @@ class HashWatch:
             self.send_report()
 
     def send_report(self) -> None:
-        """Send the leader the checkpoints not yet agreed."""
-        checkpoints = self._own.to_report()
+        """Send the leader the hash points not yet agreed."""
+        hash_points = self._own.to_report()
         leader = self._state.leader_hint
-        if not checkpoints or leader is None:
+        if not hash_points or leader is None:
             return
-        report = self._message_with(checkpoints, agreed=False)
+        report = self._message_with(hash_points, agreed=False)
         if leader == self._state.member_id:
             self.receive(report)
         else:
             self._ports.report_hashes(leader, report)
 
     def receive(self, report: HashReport) -> None:
-        """Handle the leader's announcement of an agreed checkpoint or, as the leader, a member's report."""
+        """Handle the leader's announcement of an agreed hash point or, as the leader, a member's report."""
         if report.agreed:
-            for checkpoint in report.checkpoints:
-                self._learn_agreement(checkpoint)
+            for hash_point in report.hash_points:
+                self._learn_agreement(hash_point)
         elif self._state.role is Role.LEADER:
-            for checkpoint in report.checkpoints:
-                self._compare(report, checkpoint)
+            for hash_point in report.hash_points:
+                self._compare(report, hash_point)
 
-    def _compare(self, report: HashReport, checkpoint: Checkpoint) -> None:
-        """The leader counts one reported checkpoint. If its index has the newest agreement, announces that."""
+    def _compare(self, report: HashReport, hash_point: HashPoint) -> None:
+        """The leader counts one reported hash point. If its index has the newest agreement, announces that."""
         voters = {voter.directory_id for voter in self._state.configurations.in_force.voters()}
         is_newly_agreed = self._comparison.add_report(
-            report.directory_id, checkpoint, voters, computed_by=report.computed_by
+            report.directory_id, hash_point, voters, computed_by=report.computed_by
         )
         agreed = self._comparison.agreed
-        if agreed is None or agreed.index != checkpoint.index:
+        if agreed is None or agreed.index != hash_point.index:
             return
         announcement = self._message_with((agreed,), agreed=True)
         for member in self._state.configurations.others(self._state.member_id):
-            # A member that reports a checkpoint after its agreement has missed the announcement.
+            # A member that reports a hash point after its agreement has missed the announcement.
             if is_newly_agreed or member.directory_id == report.directory_id:
                 self._ports.report_hashes(member.member_id, announcement)
         self._learn_agreement(agreed)
 
-    def _learn_agreement(self, checkpoint: Checkpoint) -> None:
-        if self._own.record_agreed(checkpoint):
-            self._count_as_own_if_confirmed(checkpoint)
+    def _learn_agreement(self, hash_point: HashPoint) -> None:
+        if self._own.record_agreed(hash_point):
+            self._count_as_own_if_confirmed(hash_point)
         else:
-            self._fail_as_diverged(checkpoint)
+            self._fail_as_diverged(hash_point)
 
-    def _count_as_own_if_confirmed(self, checkpoint: Checkpoint) -> None:
-        if self._own.confirmed == checkpoint and checkpoint.index > self._restored_index:
+    def _count_as_own_if_confirmed(self, hash_point: HashPoint) -> None:
+        if self._own.confirmed == hash_point and hash_point.index > self._restored_index:
             # The state is confirmed correct, so from here on it counts as this member's own computation.
             self._computed_by = self._state.directory_id
 
-    def _message_with(self, checkpoints: tuple[Checkpoint, ...], *, agreed: bool) -> HashReport:
+    def _message_with(self, hash_points: tuple[HashPoint, ...], *, agreed: bool) -> HashReport:
         return HashReport(
             cluster_id=ClusterId(self._state.cluster_id),
             directory_id=self._state.directory_id,
             computed_by=self._computed_by,
             agreed=agreed,
-            checkpoints=checkpoints,
+            hash_points=hash_points,
         )
 
-    def _fail_as_diverged(self, checkpoint: Checkpoint) -> None:
+    def _fail_as_diverged(self, hash_point: HashPoint) -> None:
         self._ports.failed(
-            f"{DIVERGED} at index {checkpoint.index}: its state machine is not "
+            f"{DIVERGED} at index {hash_point.index}: its state machine is not "
             "deterministic, or its memory or code differs from the others'; replace the member"
         )

@@ -65,7 +65,7 @@ OTHER_VERSION: Final = "and this class has version"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Checkpoint:
+class HashPoint:
     """The state hash at a log index. Members compare their hashes of the same index, to detect diverging states."""
 
     index: LogIndex
@@ -82,8 +82,8 @@ class Provenance:
 
     computed_by: DirectoryId
     """The member whose application computed the state, up to the snapshot that it was restored from."""
-    agreed: Checkpoint | None
-    """The last checkpoint on which a majority agreed, as far as that member knew."""
+    agreed: HashPoint | None
+    """The last hash point on which a majority agreed, as far as that member knew."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,8 +95,8 @@ class Attach:
     """The cluster whose state the application has; None: an application without state."""
     applied_index: LogIndex
     """The last index that the application has applied; 0 without state."""
-    checkpoints: tuple[Checkpoint, ...]
-    """The checkpoints that the application still has; a restarted peer has lost its own copy."""
+    hash_points: tuple[HashPoint, ...]
+    """The hash points that the application still has; a restarted peer has lost its own copy."""
     provenance: Provenance | None
     """Provenance of the snapshot that the application restored; None: it has applied every entry itself."""
     machine_version: int | None = None
@@ -161,8 +161,8 @@ class Applied:
 
     applied_index: LogIndex
     state_hash: bytes
-    checkpoints: tuple[Checkpoint, ...]
-    """The checkpoints within the request's entries, reported again if the request is a retry."""
+    hash_points: tuple[HashPoint, ...]
+    """The hash points within the request's entries, reported again if the request is a retry."""
     next_due_ms: int | None = None
     """The log time at which the state machine next needs an entry of any kind, or None."""
     state_bytes: int | None = None

@@ -20,7 +20,7 @@ from raft_actors.protocol.slices import Slice, checked, describe
 from raft_actors.relay import bundles
 from tests.campaigns.storage.target import Decoder
 from tests.support.application.builders import EPOCH, Journal, apply, batch, entry
-from tests.support.application.messages import CHECKPOINT, CLUSTER, DIRECTORY, MESSAGES
+from tests.support.application.messages import CLUSTER, DIRECTORY, HASH_POINT, MESSAGES
 from tests.support.storage.logs import CONFIGURATION, command
 from tests.support.storage.logs import entry as log_entry
 
@@ -35,7 +35,7 @@ def _codecs() -> Iterable[Decoder]:
         directory_id=DIRECTORY,
         computed_by=DIRECTORY,
         agreed=False,
-        checkpoints=(CHECKPOINT, CHECKPOINT),
+        hash_points=(HASH_POINT, HASH_POINT),
     )
     for each, message in (
         *MESSAGES,
@@ -79,7 +79,7 @@ def _state() -> bytes:
     host.attach(EPOCH)
     for index in range(1, 6):
         apply(host, index, entry(batch(1, b"x", by="ab"[index % 2], opens=index)))
-    return b"".join(host.snapshot(Provenance(computed_by=DIRECTORY, agreed=CHECKPOINT)))
+    return b"".join(host.snapshot(Provenance(computed_by=DIRECTORY, agreed=HASH_POINT)))
 
 
 def _restored(data: bytes) -> ApplicationHost:

@@ -18,7 +18,7 @@ import pytest
 import ray
 
 from raft_actors import RaftConfig, faults, kv
-from raft_actors.application.settings import CHECKPOINT_INTERVAL
+from raft_actors.application.settings import HASH_POINT_INTERVAL
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, TransferFailed
 from raft_actors.faults import Faults
@@ -273,13 +273,13 @@ def test_a_late_timeout_now_does_not_depose_the_new_leader(injector: Faults, nea
 def test_held_state_hash_reports_do_not_block_the_store(injector: Faults, near: kv.Client, part: Part) -> None:
     leader_of(NAME)
     injector.cut(None, None, part=part, held=True, method="report_hashes")
-    for number in range(CHECKPOINT_INTERVAL):
+    for number in range(HASH_POINT_INTERVAL):
         near.put("state_hashes", number, timeout_s=PATIENT_S)
     held = injector.wait_for_held(1, method="report_hashes", timeout_s=PATIENT_S)
     injector.deliver(*held)
     eventually(lambda: not set(held) & set(injector.held()))
     injector.heal()
-    assert near.get("state_hashes", timeout_s=PATIENT_S) == CHECKPOINT_INTERVAL - 1
+    assert near.get("state_hashes", timeout_s=PATIENT_S) == HASH_POINT_INTERVAL - 1
     assert eventually(hashes_at_rest)
 
 

@@ -48,7 +48,7 @@ class SteppedApplication:
             epoch=epoch,
             cluster_id=self._cluster_id,
             applied_index=host.applied_index if host is not None else LogIndex(0),
-            checkpoints=host.checkpoints() if host is not None else (),
+            hash_points=host.hash_points() if host is not None else (),
             provenance=host.provenance if host is not None else None,
         )
         return self._world.carried(application_messages.ATTACH, request)

@@ -26,7 +26,7 @@ class Wrong(Journal):
 
 @pytest.fixture(autouse=True)
 def members_compare_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "CHECKPOINT_INTERVAL", INTERVAL)
+    monkeypatch.setattr(host, "HASH_POINT_INTERVAL", INTERVAL)
 
 
 def group_of(size: int = 3, *, wrong: int) -> Group:
@@ -38,8 +38,8 @@ def group_of(size: int = 3, *, wrong: int) -> Group:
     return group
 
 
-def up_to_the_checkpoint(group: Group, leader: int) -> None:
-    """Has all members apply entries up to the next checkpoint. Their hash reports stay in flight."""
+def up_to_the_hash_point(group: Group, leader: int) -> None:
+    """Has all members apply entries up to the next hash point. Their hash reports stay in flight."""
     for _ in range(INTERVAL):
         group.propose(leader, b"x")
     group.deliver_all(method="append_entries")
@@ -50,7 +50,7 @@ def up_to_the_checkpoint(group: Group, leader: int) -> None:
 def test_the_member_that_differs_fails_and_says_where() -> None:
     group = group_of(wrong=3)
     group.elect(1)
-    up_to_the_checkpoint(group, 1)
+    up_to_the_hash_point(group, 1)
     group.deliver_all()
     assert "differs from the majority's at index 4" in str(group.failure(3))
     assert group.failure(1) is group.failure(2) is None
@@ -60,7 +60,7 @@ def test_the_member_that_differs_fails_and_says_where() -> None:
 def test_a_leader_that_differs_fails() -> None:
     group = group_of(wrong=1)
     group.elect(1)
-    up_to_the_checkpoint(group, 1)
+    up_to_the_hash_point(group, 1)
     group.deliver_all()
     assert "differs from the majority's" in str(group.failure(1))
     group.run_until(lambda: group.leader() in (2, 3))
@@ -70,7 +70,7 @@ def test_requests_are_rejected_and_no_member_fails_until_a_majority_has_one_hash
     group = group_of(wrong=2)
     group.elect(1)
     group.crash(3)
-    up_to_the_checkpoint(group, 1)
+    up_to_the_hash_point(group, 1)
     group.deliver_all()
     assert group.failure(1) is group.failure(2) is None
     assert group.propose(1, b"y") == InDoubt()
@@ -83,7 +83,7 @@ def test_requests_are_rejected_and_no_member_fails_until_a_majority_has_one_hash
 def test_a_member_that_missed_the_agreed_hash_learns_it_on_its_next_report() -> None:
     group = group_of(wrong=3)
     group.elect(1)
-    up_to_the_checkpoint(group, 1)
+    up_to_the_hash_point(group, 1)
     group.deliver_all(src=2, method="report_hashes")
     group.drop(method="report_hashes")
     assert group.failure(3) is None
@@ -95,7 +95,7 @@ def test_a_new_leader_learns_what_an_old_one_had_agreed() -> None:
     between its own hash and member 3's, unless member 2 reports the already agreed hash again."""
     group = group_of(wrong=3)
     group.elect(2)
-    up_to_the_checkpoint(group, 2)
+    up_to_the_hash_point(group, 2)
     group.deliver_all(src=1, method="report_hashes")
     group.drop(method="report_hashes")
     group.elect(1)

@@ -76,8 +76,8 @@ class Scene:
         learners = [int(number) for number in options.pop("learners", "").split(",") if number]
         disks: Disks = {"memory": MemoryDisks, "faulty": FaultyDisks}[options.pop("disks", "memory")]()
         if "compare" in options:
-            self.monkeypatch.setattr(host, "CHECKPOINT_INTERVAL", int(options.pop("compare")))
-            self.monkeypatch.setattr(host, "CHECKPOINT_PERIOD_MS", 10**12)
+            self.monkeypatch.setattr(host, "HASH_POINT_INTERVAL", int(options.pop("compare")))
+            self.monkeypatch.setattr(host, "HASH_POINT_PERIOD_MS", 10**12)
         numbers = {option: int(value) for option, value in options.items()}
         of_sessions = {option: numbers.pop(option) for option in list(numbers) if option in SESSION_LIMITS}
         self._group = Group(

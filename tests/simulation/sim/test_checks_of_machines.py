@@ -333,7 +333,7 @@ HOST_QUEUES: Final[dict[str, Callable[[ApplicationHost], object]]] = {
     "bytes of waiting": lambda host: setattr(first_waiting(host), "attempt", attempt(2, bytes(100))),
     "open proposals": lambda host: host._proposals._in_flight.update(dict.fromkeys(range(3), (first_waiting(host),))),
     "remembered attempts": lambda host: host._proposals._ended._keys.update(dict.fromkeys(range(3))),  # type: ignore[arg-type]
-    "checkpoints": lambda host: host._state_hash._checkpoints.update(dict.fromkeys(range(3), b"")),  # type: ignore[arg-type]
+    "hash points": lambda host: host._state_hash._hash_points.update(dict.fromkeys(range(3), b"")),  # type: ignore[arg-type]
     "waiting reads": lambda host: host._reads._heap.extend([None] * 3),  # type: ignore[list-item]
     "sessions": lambda host: host._sessions._sessions.update(dict.fromkeys(range(3), first_session(host))),  # type: ignore[arg-type]
     "results of a session": lambda host: keep_results(host, 4, b""),
@@ -370,7 +370,7 @@ class TestQueues:
             attempts_waiting_bytes_max=100,
             attempts_remembered_max=2,
             reads_waiting_max=2,
-            checkpoints_max=2,
+            hash_points_max=2,
         )
         host = attached_host(limits=limits, sessions=SessionLimits(sessions_max=2, commands_max=3, result_bytes_max=1))
         apply(host, 1, entry(batch(1, by="d", opens=0)))

@@ -188,7 +188,7 @@ class Simulation(World):
     def run(self, events: int) -> None:
         """Injects faults for this many events, then heals and requires progress. Raises `WorldFailed`."""
         self.events_wanted = events
-        interval, host.CHECKPOINT_INTERVAL = host.CHECKPOINT_INTERVAL, self.options.compare_every  # type: ignore[misc]
+        interval, host.HASH_POINT_INTERVAL = host.HASH_POINT_INTERVAL, self.options.compare_every  # type: ignore[misc]
         patience_s, plan.NEWCOMER_S_MAX = plan.NEWCOMER_S_MAX, NEWCOMER_S_MAX  # type: ignore[misc]
         try:
             self._run_with_faults(events)
@@ -198,7 +198,7 @@ class Simulation(World):
         except Exception as why:
             raise WorldFailed(self, why) from why
         finally:
-            host.CHECKPOINT_INTERVAL = interval  # type: ignore[misc]
+            host.HASH_POINT_INTERVAL = interval  # type: ignore[misc]
             plan.NEWCOMER_S_MAX = patience_s  # type: ignore[misc]
 
     @property

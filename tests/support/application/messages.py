@@ -13,9 +13,9 @@ from raft_actors.protocol.application_messages import (
     Attach,
     Attached,
     AwaitingFirstSnapshot,
-    Checkpoint,
     ClusterId,
     Gap,
+    HashPoint,
     LeadershipLost,
     LogFull,
     NotLeader,
@@ -50,11 +50,11 @@ from tests.support.application.builders import EPOCH
 
 CLUSTER = ClusterId(b"cluster-12345678")
 DIRECTORY = DirectoryId(b"directory-123456")
-CHECKPOINT = Checkpoint(index=LogIndex(5), state_hash=b"c" * 16)
+HASH_POINT = HashPoint(index=LogIndex(5), state_hash=b"c" * 16)
 MESSAGES: list[tuple[Codec[Any], Any]] = [
     (
         application_messages.ATTACH,
-        Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None),
+        Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None),
     ),
     (
         application_messages.ATTACH,
@@ -62,8 +62,8 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
             epoch=EPOCH,
             cluster_id=CLUSTER,
             applied_index=LogIndex(7),
-            checkpoints=(CHECKPOINT,),
-            provenance=Provenance(computed_by=DIRECTORY, agreed=CHECKPOINT),
+            hash_points=(HASH_POINT,),
+            provenance=Provenance(computed_by=DIRECTORY, agreed=HASH_POINT),
         ),
     ),
     (
@@ -103,7 +103,7 @@ MESSAGES: list[tuple[Codec[Any], Any]] = [
         Applied(
             applied_index=LogIndex(9),
             state_hash=b"h",
-            checkpoints=(Checkpoint(index=LogIndex(9), state_hash=b"h"),),
+            hash_points=(HashPoint(index=LogIndex(9), state_hash=b"h"),),
             next_due_ms=700,
         ),
     ),

@@ -161,7 +161,7 @@ class Peer:
             epoch=epoch,
             cluster_id=cluster_id,
             applied_index=host.applied_index,
-            checkpoints=host.checkpoints(),
+            hash_points=host.hash_points(),
             provenance=host.provenance,
         )
         self.runtime.application_attaches(request, self.application)

@@ -91,7 +91,7 @@ class TestAttaching:
         async def scenario(pair: Pair) -> None:
             assert not (await pair.actor.status())["attached"]
             _, request = await pair.attached()
-            assert (request.cluster_id, request.applied_index, request.checkpoints) == (None, 0, ())
+            assert (request.cluster_id, request.applied_index, request.hash_points) == (None, 0, ())
             status = await pair.actor.status()
             assert (status["attached"], status["applied_index"], status["error"]) == (True, 0, None)
 

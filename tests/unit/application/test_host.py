@@ -222,15 +222,15 @@ class TestTheStateHash:
         assert apply(roomy, 1, *history).state_hash != apply(narrow, 1, *history).state_hash
 
     def test_the_hash_is_reported_at_every_1024th_entry_and_for_a_repeated_call(self) -> None:
-        host = attached_host(limits=HostLimits(checkpoints_max=2))
+        host = attached_host(limits=HostLimits(hash_points_max=2))
         first = apply(host, 1, *[noop()] * 1_023)
-        assert first.checkpoints == ()
+        assert first.hash_points == ()
         second = apply(host, 1_024, *[noop()] * 1_100)
-        assert [checkpoint.index for checkpoint in second.checkpoints] == [1_024, 2_048]
-        assert apply(host, 1_024, noop()).checkpoints == second.checkpoints[:1]
+        assert [hash_point.index for hash_point in second.hash_points] == [1_024, 2_048]
+        assert apply(host, 1_024, noop()).hash_points == second.hash_points[:1]
         apply(host, 2_124, *[noop()] * 1_000)
-        assert [checkpoint.index for checkpoint in host.checkpoints()] == [2_048, 3_072, host.applied_index]
-        assert host.checkpoints()[0] == second.checkpoints[1]
+        assert [hash_point.index for hash_point in host.hash_points()] == [2_048, 3_072, host.applied_index]
+        assert host.hash_points()[0] == second.hash_points[1]
 
 
 class TestAMachineThatRaises:

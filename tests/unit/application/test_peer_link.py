@@ -33,8 +33,8 @@ from tests.support.application.builders import EPOCH, apply_request, encoded, en
 from tests.support.application.fake_peer import LONG_S, Connection, FakePeer, attached, ending, fresh_address
 
 READ_AT = ReadAt(index=LogIndex(9))
-ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None)
-APPLIED = Applied(applied_index=LogIndex(1), state_hash=bytes(16), checkpoints=())
+ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)
+APPLIED = Applied(applied_index=LogIndex(1), state_hash=bytes(16), hash_points=())
 
 
 class Application:

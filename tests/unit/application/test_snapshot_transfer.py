@@ -26,7 +26,7 @@ from raft_actors.protocol.application_messages import (
     ASK_SLICE,
     SLICE_REJECTED,
     AskSlice,
-    Checkpoint,
+    HashPoint,
     Provenance,
     Restore,
     SliceRejected,
@@ -348,7 +348,7 @@ class TestProvenance:
     @pytest.mark.parametrize("agreed", [1, 2])
     def test_a_restore_keeps_the_provenance(self, agreed: int) -> None:
         provenance = Provenance(
-            computed_by=BY.computed_by, agreed=Checkpoint(index=LogIndex(agreed), state_hash=b"c" * 16)
+            computed_by=BY.computed_by, agreed=HashPoint(index=LogIndex(agreed), state_hash=b"c" * 16)
         )
         host = ApplicationHost(Journal(), SessionLimits())
         host.restore([memoryview(state_after(b"x", b"y", provenance=provenance))])
@@ -356,7 +356,7 @@ class TestProvenance:
 
     def test_an_agreed_hash_beyond_the_snapshot_is_omitted(self) -> None:
         """A restarted application may be behind the agreed hash that its peer remembers."""
-        ahead = Provenance(computed_by=BY.computed_by, agreed=Checkpoint(index=LogIndex(3), state_hash=b"c" * 16))
+        ahead = Provenance(computed_by=BY.computed_by, agreed=HashPoint(index=LogIndex(3), state_hash=b"c" * 16))
         host = ApplicationHost(Journal(), SessionLimits())
         host.restore([memoryview(state_after(b"x", b"y", provenance=ahead))])
         assert (host.applied_index, host.provenance) == (2, BY)

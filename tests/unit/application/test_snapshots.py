@@ -17,7 +17,7 @@ import pytest
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import DirectoryId, LogIndex
-from raft_actors.protocol.application_messages import Applied, Checkpoint, Provenance
+from raft_actors.protocol.application_messages import Applied, HashPoint, Provenance
 from raft_actors.protocol.batches import Batch, checksum_commands
 from raft_actors.protocol.codec import FieldReader, Malformed, join_fragments, pack_fields
 from tests.support.application.builders import (
@@ -183,7 +183,7 @@ class TestTheStream:
             )
         )
 
-    @pytest.mark.parametrize("agreed", [None, Checkpoint(index=LogIndex(4), state_hash=b"a" * 16)])
+    @pytest.mark.parametrize("agreed", [None, HashPoint(index=LogIndex(4), state_hash=b"a" * 16)])
     def test_the_provenance_round_trips(self, agreed):
         original = host()
         original.attach(EPOCH)
@@ -289,7 +289,7 @@ class TestPreconditions:
         original = host()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 1_100))
-        assert original.checkpoints()[0].index < original.applied_index
+        assert original.hash_points()[0].index < original.applied_index
         other = restored(original.snapshot(OWN))
-        assert other.checkpoints() == original.checkpoints()[-1:]
+        assert other.hash_points() == original.hash_points()[-1:]
         assert other.applied_index == LogIndex(1_100)

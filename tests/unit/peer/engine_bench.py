@@ -150,7 +150,7 @@ class Bench:
                 epoch=Epoch(bytes(16)),
                 cluster_id=cluster,
                 applied_index=LogIndex(applied),
-                checkpoints=(),
+                hash_points=(),
                 provenance=provenance,
             )
         )

@@ -33,7 +33,7 @@ QUIET = RaftConfig(election_timeout_ms_min=600_000, election_timeout_ms_max=900_
 QUICK = RaftConfig(
     heartbeat_interval_ms=20, election_timeout_ms_min=80, election_timeout_ms_max=160, check_quorum_ms=160
 )
-ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None)
+ATTACH = Attach(epoch=EPOCH, cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)
 
 
 def genesis(*numbers: int, group: str = GROUP, directory_ids: Callable[[int], DirectoryId] = directory_id) -> Genesis:

@@ -43,9 +43,9 @@ from tests.support.application.fake_peer import attached, fresh_address
 from tests.support.peer.running import LONG_S, wait_for
 
 ATTACH = application_messages.ATTACH.encode(
-    Attach(epoch=Epoch(EPOCH), cluster_id=None, applied_index=LogIndex(0), checkpoints=(), provenance=None)
+    Attach(epoch=Epoch(EPOCH), cluster_id=None, applied_index=LogIndex(0), hash_points=(), provenance=None)
 )
-ANSWER = Applied(applied_index=LogIndex(1), state_hash=bytes(16), checkpoints=())
+ANSWER = Applied(applied_index=LogIndex(1), state_hash=bytes(16), hash_points=())
 APPLIED = application_messages.APPLY_ANSWER.encode(ANSWER)
 THREADS = {"application listener", "application link"}
 

@@ -16,8 +16,8 @@ from raft_actors.peer.state_hash import HashReport
 from raft_actors.protocol.application_messages import (
     Attach,
     Attached,
-    Checkpoint,
     ClusterId,
+    HashPoint,
     Overloaded,
     Provenance,
     Restore,
@@ -41,14 +41,14 @@ OTHERS = ClusterId(b"another cluster.")
 COPIED = Provenance(computed_by=directory(2), agreed=None)
 
 
-def hashes_of(member: int, checkpoint: Checkpoint, *, agreed: bool) -> HashReport:
+def hashes_of(member: int, hash_point: HashPoint, *, agreed: bool) -> HashReport:
     """Returns a member's report of a state hash, as computed by itself or as agreed."""
     return HashReport(
         cluster_id=OURS,
         directory_id=directory(member),
         computed_by=directory(member),
         agreed=agreed,
-        checkpoints=(checkpoint,),
+        hash_points=(hash_point,),
     )
 
 
@@ -95,7 +95,7 @@ class TestAttaching:
     def test_a_class_that_has_yet_to_accept_the_snapshot_tags_no_command(self) -> None:
         engine = Bench().engine
         request = Attach(
-            epoch=bytes(16), cluster_id=None, applied_index=0, checkpoints=(), provenance=None, machine_version=1
+            epoch=bytes(16), cluster_id=None, applied_index=0, hash_points=(), provenance=None, machine_version=1
         )
         assert isinstance(engine.attach(request), Restore)
         assert engine.replays.version is None
@@ -177,8 +177,8 @@ class TestTakingASnapshot:
         bench = Bench(steady_state_leader(log=TEN))
         bench.attach(9)
         for member in (0, 1):
-            checkpoint = Checkpoint(index=LogIndex(9), state_hash=bytes([member] * 16))
-            bench.engine.hashes_reported(hashes_of(member, checkpoint, agreed=False))
+            hash_point = HashPoint(index=LogIndex(9), state_hash=bytes([member] * 16))
+            bench.engine.hashes_reported(hashes_of(member, hash_point, agreed=False))
         assert bench.engine.state_hashes.in_doubt
         bench.engine.log_bytes = 10 * DUE
         bench.engine.save_snapshot(1)
@@ -344,13 +344,13 @@ class TestProvenance:
         bench.attach(8, provenance=provenance)
         return bench
 
-    def computed(self, bench: Bench) -> Checkpoint:
-        checkpoint = Checkpoint(index=LogIndex(9), state_hash=b"c" * 16)
-        bench.engine.state_hashes.computed([checkpoint])
-        return checkpoint
+    def computed(self, bench: Bench) -> HashPoint:
+        hash_point = HashPoint(index=LogIndex(9), state_hash=b"c" * 16)
+        bench.engine.state_hashes.computed([hash_point])
+        return hash_point
 
-    def agreed(self, bench: Bench, checkpoint: Checkpoint) -> None:
-        bench.engine.hashes_reported(hashes_of(1, checkpoint, agreed=True))
+    def agreed(self, bench: Bench, hash_point: HashPoint) -> None:
+        bench.engine.hashes_reported(hashes_of(1, hash_point, agreed=True))
 
     @pytest.mark.parametrize(("provenance", "by"), [(None, 0), (COPIED, 2)])
     def test_a_hash_report_names_the_member_that_computed_the_state(
@@ -370,23 +370,23 @@ class TestProvenance:
 
     def test_after_an_agreed_hash_the_state_counts_as_the_members_own(self) -> None:
         bench = self.follower(COPIED)
-        checkpoint = self.computed(bench)
-        self.agreed(bench, checkpoint)
-        assert bench.engine.state_hashes.provenance() == Provenance(computed_by=directory(0), agreed=checkpoint)
+        hash_point = self.computed(bench)
+        self.agreed(bench, hash_point)
+        assert bench.engine.state_hashes.provenance() == Provenance(computed_by=directory(0), agreed=hash_point)
 
     def test_an_agreed_hash_that_the_member_has_not_computed_changes_nothing(self) -> None:
         bench = self.follower(COPIED)
-        self.agreed(bench, Checkpoint(index=LogIndex(9), state_hash=b"d" * 16))
+        self.agreed(bench, HashPoint(index=LogIndex(9), state_hash=b"d" * 16))
         assert bench.engine.state_hashes.provenance() == COPIED
 
     def test_a_hash_agreed_before_the_restore_changes_nothing(self) -> None:
         bench = self.follower(None)
-        checkpoint = self.computed(bench)
-        self.agreed(bench, checkpoint)
+        hash_point = self.computed(bench)
+        self.agreed(bench, hash_point)
         bench.attach(10, provenance=COPIED)
         bench.receive(append(2))  # a new leader, to which the hash is reported again
         bench.engine.state_hashes.send_report()
-        self.agreed(bench, checkpoint)
+        self.agreed(bench, hash_point)
         assert bench.engine.state_hashes.provenance().computed_by == COPIED.computed_by
 
     def test_hashes_of_the_previous_state_are_not_reported_after_a_restore(self) -> None:

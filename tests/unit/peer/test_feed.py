@@ -13,9 +13,9 @@ from raft_actors.core.types import LogIndex
 from raft_actors.peer.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
 from raft_actors.protocol.application_messages import (
     Applied,
-    Checkpoint,
     Epoch,
     Gap,
+    HashPoint,
     LeadershipLost,
     Stopped,
     WrongEpoch,
@@ -48,8 +48,8 @@ def first_and_count(call: ApplyCall) -> tuple[int, int]:
     return call.first_index, len(call.entries)
 
 
-def applied(index: int, *checkpoints: Checkpoint) -> Applied:
-    return Applied(applied_index=LogIndex(index), state_hash=b"", checkpoints=checkpoints)
+def applied(index: int, *hash_points: HashPoint) -> Applied:
+    return Applied(applied_index=LogIndex(index), state_hash=b"", hash_points=hash_points)
 
 
 class TestOrder:
@@ -135,10 +135,10 @@ class TestEpochs:
         stopped = Stopped(index=LogIndex(1), why="KeyError")
         assert feed.answered(next_call(feed).call_id, stopped, LAST, 0) == stopped
 
-    def test_checkpoints_are_passed_on(self) -> None:
+    def test_hash_points_are_passed_on(self) -> None:
         feed = feed_of()
-        checkpoint = Checkpoint(index=LogIndex(2), state_hash=b"c")
-        assert feed.answered(next_call(feed).call_id, applied(2, checkpoint), LAST, 0) == (checkpoint,)
+        hash_point = HashPoint(index=LogIndex(2), state_hash=b"c")
+        assert feed.answered(next_call(feed).call_id, applied(2, hash_point), LAST, 0) == (hash_point,)
 
 
 class TestProposals:
@@ -240,7 +240,7 @@ class TestEntryDueMs:
         call = next_call(feed)
         assert feed.entry_due_ms(LogIndex(0)) is None
         feed.answered(
-            call.call_id, Applied(applied_index=LogIndex(2), state_hash=b"", checkpoints=(), next_due_ms=700), LAST, 0
+            call.call_id, Applied(applied_index=LogIndex(2), state_hash=b"", hash_points=(), next_due_ms=700), LAST, 0
         )
         assert feed.entry_due_ms(LogIndex(2)) == 700
         assert feed.entry_due_ms(LogIndex(3)) is None
@@ -249,7 +249,7 @@ class TestEntryDueMs:
         feed = feed_of()
         call = next_call(feed)
         feed.answered(
-            call.call_id, Applied(applied_index=LogIndex(2), state_hash=b"", checkpoints=(), next_due_ms=700), LAST, 0
+            call.call_id, Applied(applied_index=LogIndex(2), state_hash=b"", hash_points=(), next_due_ms=700), LAST, 0
         )
         feed.attach(OTHER, LogIndex(2))
         assert feed.entry_due_ms(LogIndex(2)) is None

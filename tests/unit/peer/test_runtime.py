@@ -21,7 +21,7 @@ from raft_actors.peer.membership import Membership
 from raft_actors.peer.snapshots import Saved
 from raft_actors.peer.state_hash import HashReport
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import Checkpoint, ClusterId, ReadAt, Started
+from raft_actors.protocol.application_messages import ClusterId, HashPoint, ReadAt, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
@@ -99,7 +99,7 @@ def test_membership_is_readable_while_state_hashes_disagree_timing_sensitive(pee
             directory_id=directory_id(member),
             computed_by=directory_id(member),
             agreed=False,
-            checkpoints=(Checkpoint(index=LogIndex(1024), state_hash=state_hash),),
+            hash_points=(HashPoint(index=LogIndex(1024), state_hash=state_hash),),
         )
         leader.runtime.query(partial(PeerEngine.hashes_reported, report=report), int(LONG_S * 1000))
     assert engine.state_hashes.in_doubt

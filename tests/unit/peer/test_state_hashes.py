@@ -11,7 +11,7 @@ import pytest
 
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
 from raft_actors.peer.state_hash import KEPT_MAX, HashComparison, HashReport, HashWatch, OwnHashes
-from raft_actors.protocol.application_messages import Checkpoint, ClusterId, Provenance
+from raft_actors.protocol.application_messages import ClusterId, HashPoint, Provenance
 from tests.support.core.builders import directory, restored
 
 RIGHT, WRONG = b"right", b"wrong"
@@ -19,19 +19,19 @@ FIVE = [directory(number) for number in range(1, 6)]
 THREE = FIVE[:3]
 
 
-def at(index: int, state_hash: bytes = RIGHT) -> Checkpoint:
-    return Checkpoint(index=LogIndex(index), state_hash=state_hash)
+def at(index: int, state_hash: bytes = RIGHT) -> HashPoint:
+    return HashPoint(index=LogIndex(index), state_hash=state_hash)
 
 
 def report(
     comparison: HashComparison,
     reporter: DirectoryId,
-    checkpoint: Checkpoint,
+    hash_point: HashPoint,
     voters: list[DirectoryId],
     computed_by: DirectoryId | None = None,
 ) -> bool:
     """Reports a hash, by default computed by the reporter. Returns whether this report completed an agreement."""
-    return comparison.add_report(reporter, checkpoint, voters, computed_by=computed_by or reporter)
+    return comparison.add_report(reporter, hash_point, voters, computed_by=computed_by or reporter)
 
 
 class TestAgreement:
@@ -158,7 +158,7 @@ class TestACopyThatLags:
         cluster_id = ClusterId(state.cluster_id)
         watch.receive(
             HashReport(
-                cluster_id=cluster_id, directory_id=origin, computed_by=origin, agreed=True, checkpoints=(at(1024),)
+                cluster_id=cluster_id, directory_id=origin, computed_by=origin, agreed=True, hash_points=(at(1024),)
             )
         )
         assert watch.provenance().computed_by == origin

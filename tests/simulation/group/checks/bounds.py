@@ -64,7 +64,7 @@ def check_host(host: ApplicationHost, name: str) -> None:
     classes = Counter(entry[0].attempt.write_class for entry in proposals._in_flight.values())
     _require(name, "open proposals of a class", max(classes.values(), default=0), limits.proposals_in_flight_max)
     _require(name, "remembered attempts", len(proposals._ended), limits.attempts_remembered_max)
-    _require(name, "checkpoints", len(host._state_hash._checkpoints), host._state_hash._checkpoints_max)
+    _require(name, "hash points", len(host._state_hash._hash_points), host._state_hash._hash_points_max)
     _require(name, "waiting reads", reads.waiting_count, limits.reads_waiting_max)
     sessions = host._sessions
     _require(name, "sessions", len(sessions._sessions), sessions.limits.sessions_max)
