@@ -23,12 +23,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft_actors import analysis, faults, kv
 from raft_actors.analysis import wording
 from raft_actors.config import RaftConfig
-from raft_actors.faults.model.rules import UNTOLD_MS
+from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS
 from raft_actors.kv.cli.bench_load import WORKLOADS, PlannedCall, keys_for, load, send_when_due
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
 from raft_actors.recording.schema import SETUP_CLIENT
 
-LOST_CALLS_S: Final = UNTOLD_MS[1] / 1000 + 0.5
+LOST_CALLS_S: Final = LOST_CALL_TIMEOUT_MS[1] / 1000 + 0.5
 """Seconds after which every lost call has failed, and its caller has recovered."""
 POLL_S: Final = 0.5
 CALM_S: Final = (0.5, 1.0)

@@ -228,7 +228,7 @@ def own_variables() -> dict[str, Any]:
     return with_packages(with_priority(with_variables(own)))
 
 
-def there(node_id: str) -> dict[str, Any]:
+def options_for_node(node_id: str) -> dict[str, Any]:
     """Returns options for a task that looks for data on the node with this id. Do not use these options for members,
     because a member's node may return under a new id."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node_id, soft=False), **own_variables()}
@@ -240,7 +240,7 @@ def run_on(node: RayNode, task: Any, *arguments: Any, once: bool = False) -> Any
 
     Raises `HeadUnreachable`, because the first call of a task stores the task's code on Ray's head node.
     """
-    options = there(node.node_id)
+    options = options_for_node(node.node_id)
     return ask_head(lambda: task.options(**options).remote(*arguments), once=once)
 
 

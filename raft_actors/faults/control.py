@@ -19,6 +19,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, Unpack
 import ray
 from ray.exceptions import RayError
 
+from raft_actors._exports import warn_of_old_name
 from raft_actors.checks import DURATION, TIME_LIMIT, checked, number
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
@@ -30,7 +31,7 @@ from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
-from raft_actors.faults.model.plan import Words
+from raft_actors.faults.model.plan import RuleBuilder
 from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node, nodes_of, plain, with_members
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
@@ -45,7 +46,7 @@ from raft_actors.storage.wal import FileStorage
 Only: TypeAlias = Literal["peer", "server"]
 """One of a member's two processes."""
 
-TALK_S: Final = 15.0
+DISTRIBUTION_S: Final = 15.0
 """Seconds that the injector may take to distribute a rule change to all processes."""
 FOR_S: Final = 60.0
 """Default duration of a process fault, in seconds."""
@@ -75,7 +76,7 @@ class ActorLink:
     def _answer(self, ref: Any) -> Any:
         note_change()  # the injector has the request
         try:
-            return get(ref, TALK_S + AGENT_S)
+            return get(ref, DISTRIBUTION_S + AGENT_S)
         except ray.exceptions.RayTaskError as failure:
             if isinstance(failure.cause, RaftActorsError | ValueError):
                 raise failure.cause from None
@@ -86,13 +87,13 @@ class ActorLink:
             ) from failure
 
 
-class Faults(Words[str | None], Closing):
+class Faults(RuleBuilder[str | None], Closing):
     """A handle to a store's fault injector. A rule change returns once all responsive processes have applied it.
 
     Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). These
-    faults are inherited from `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, network, slow_disk,
-    unreliable, long_reordering, long_delays. They return the fault's id, for `remove`. They combine: only a fault of
-    the same kind and scope replaces another.
+    faults are inherited from `RuleBuilder`: partition, isolate, cut, drop, delay, reorder, duplicate, network,
+    slow_disk, unreliable, long_reordering, long_delays. They return the fault's id, for `remove`. They combine: only a
+    fault of the same kind and scope replaces another.
 
     A call that begins a fault also takes "leader" and "follower". Each means the one member that `pick` finds at that
     moment, and the fault's row has that member's number. If there is none, the call raises `FaultFailed`.
@@ -149,7 +150,7 @@ class Faults(Words[str | None], Closing):
     # -- the network --------------------------------------------------------------------------------------------------
 
     def add(self, word: str, *rules: Rule) -> str | None:
-        """Adds rules as `Words.add` does. Returns the fault's id, None for a profile that was switched off.
+        """Adds rules as `RuleBuilder.add` does. Returns the fault's id, None for a profile that was switched off.
 
         Args:
             word: The fault's name, such as "cut".
@@ -417,9 +418,15 @@ class Faults(Words[str | None], Closing):
                 faults=ineffective,
             )
 
+    def subscribers(self) -> list[Node]:
+        """Returns the nodes that currently receive the injector's rules: members, whatever their role, and connected
+        clients. A paused or dead process is not among them."""
+        return list(self._ask("subscribers"))
+
     def followers(self) -> list[Node]:
-        """Returns the nodes that currently receive the injector's rules: members and connected clients."""
-        return list(self._ask("followers"))
+        """The deprecated name of `subscribers`. For a Raft follower, call `pick("follower")`."""
+        warn_of_old_name("Faults", "followers", "subscribers", stacklevel=2)
+        return self.subscribers()
 
     def close(self) -> None:
         """Ends every fault. If the store records a run, writes all faults to that run."""
@@ -536,9 +543,9 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     if was_made:
         time.sleep(2 * INJECTOR_POLL_S)  # clients that are already connected poll for the injector
     faults = Faults(name, ActorLink(name, injector))
-    faults.followers()  # waits until the injector's process has started
+    faults.subscribers()  # waits until the injector's process has started
     deadline_s = time.monotonic() + timeout_s
-    while missing := (running := _running(name)) - set(faults.followers()):
+    while missing := (running := _running(name)) - set(faults.subscribers()):
         if time.monotonic() > deadline_s:
             raise FaultFailed(
                 f"members {sorted(missing)} of store {name!r} did not connect to the fault injector within "

@@ -35,7 +35,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.cluster.nodes import there
+from raft_actors.cluster.nodes import options_for_node
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, TargetGone
 from raft_actors.failures import describe
@@ -116,7 +116,7 @@ class ProcessFaults:
         """Returns once each of these Ray nodes has a running agent. Raises `FaultFailed`."""
         await asyncio.gather(*(self._ask(node_id, "ping") for node_id in node_ids))
 
-    def stands_still(self, node: Node, pid: int) -> bool:
+    def is_paused(self, node: Node, pid: int) -> bool:
         """Whether this process was stopped, and neither resumed nor ended since."""
         stopped = self._stopped(node)
         return stopped is not None and stopped.pid == pid
@@ -207,7 +207,7 @@ class ProcessFaults:
             self._notify_gone(process.node_id, process.pid)
         self._lasting.note_killed(list(processes), now_ns())
 
-    # -- what lasts ---------------------------------------------------------------------------------------------------
+    # -- faults with a duration ----------------------------------------------------------------------------------------
 
     async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
         """Begins a lasting fault, one of `SUBJECTS`, after ending the processes' earlier fault with the same subject.
@@ -355,7 +355,9 @@ class ProcessFaults:
     def _agent(self, node_id: str) -> Any:
         agent = self._agents.get(node_id)
         if agent is None:
-            agent = RayNodeAgent.options(**there(node_id)).remote(self._group, self._data_dir, self._has_persister)
+            agent = RayNodeAgent.options(**options_for_node(node_id)).remote(
+                self._group, self._data_dir, self._has_persister
+            )
             self._agents[node_id] = agent
         return agent
 

@@ -70,7 +70,7 @@ class SimulatedInjector:
         (self._time.require_thread if method in AFTER_CLOSE else self._time.require_usable)()
         return partial(getattr(self, method), *arguments)
 
-    def followers(self) -> list[Node]:
+    def subscribers(self) -> list[Node]:
         return [*self._world.running_peers(), *self._labels]
 
     def pick(self, nodes: Sequence[Node], timeout_s: float) -> dict[Node, int]:

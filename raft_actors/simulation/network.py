@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from raft_actors.core.types import MemberId
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import UNTOLD_MS, Message, Part
+from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Part
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.simulation.durations import RangeMs, draw_us
 from raft_actors.simulation.member.surroundings import BaseMember, PeerCall, TimedSurroundings
@@ -86,7 +86,11 @@ class SimulatedNetwork:
             self._deliver(effect.delays_ms, content, latency_ms, receiver, arrive)
         elif lost is not None:
             told_ms = effect.fails_after_ms
-            lost(draw_us(self._rng, UNTOLD_MS) if told_ms is None else 1000 * told_ms + draw_us(self._rng, latency_ms))
+            lost(
+                draw_us(self._rng, LOST_CALL_TIMEOUT_MS)
+                if told_ms is None
+                else 1000 * told_ms + draw_us(self._rng, latency_ms)
+            )
 
     def _deliver(
         self,

@@ -30,7 +30,7 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import SNAPSHOT_S_MAX
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.nodes import live_nodes, pin_to_labels, survey, there
+from raft_actors.cluster.nodes import live_nodes, options_for_node, pin_to_labels, survey
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.config import MIB
@@ -336,7 +336,7 @@ def _restorer_placement(options: GroupOptions) -> dict[str, Any]:
             "no node of this Ray cluster is alive, so the backup cannot be restored: check `ray status`, and start a "
             "node"
         )
-    return there(nodes[0].node_id)
+    return options_for_node(nodes[0].node_id)
 
 
 def _require_not_running(group: str, rejection: str) -> None:

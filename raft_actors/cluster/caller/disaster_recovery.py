@@ -20,7 +20,15 @@ from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.restoring import STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, contents_of, live_nodes, survey, there
+from raft_actors.cluster.nodes import (
+    FoundDirectory,
+    NodeReport,
+    RayNode,
+    contents_of,
+    live_nodes,
+    options_for_node,
+    survey,
+)
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import directories_by_member
 from raft_actors.core.entries import Genesis
@@ -150,7 +158,7 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     """
     stop_without_quorum(plan.group)
     rejection = f"store {plan.group!r} is being started by another process: shut it down, then recover it again"
-    with restorer_of(options, there(plan.node.node_id), rejection=rejection) as restorer:
+    with restorer_of(options, options_for_node(plan.node.node_id), rejection=rejection) as restorer:
         what = f"recovering store {plan.group!r} on node {plan.node.address}"
         ask_restorer(lambda: restorer.open_member.remote(plan.member), STEP_TIMEOUT_S, what)
         genesis: Genesis = ask_restorer(restorer.restore.remote, STEP_TIMEOUT_S, what)

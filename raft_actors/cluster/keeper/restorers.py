@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.cluster.nodes import RayNode, there
+from raft_actors.cluster.nodes import RayNode, options_for_node
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.ports import RestorerPorts
@@ -33,7 +33,7 @@ class Restorers:
         return RestorerPorts().about_this_cluster()
 
     def create(self, node: RayNode, options: GroupOptions) -> Any:
-        where = there(node.node_id)
+        where = options_for_node(node.node_id)
         return ask_head(lambda: RayRestorer.options(**where).remote(options), once=True)
 
     def kill(self, restorer: Any) -> None:

@@ -1,4 +1,4 @@
-"""Turns the arguments of `Words.network` into rules: one for all round trips, and one for the links that work."""
+"""Turns the arguments of `RuleBuilder.network` into rules: one for all round trips, and one for the links that work."""
 
 from __future__ import annotations
 

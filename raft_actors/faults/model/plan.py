@@ -1,8 +1,8 @@
 """Network fault injection: holds the active rules, and decides whether a message is delivered, delayed or lost.
 
-A test calls methods such as `partition` or `drop` (class `Words`), which add rules to a `Plan`. The real transport
-(transit.py) and the simulator then ask `Plan.outcome` for each message, and pass in the random generator. A *link* is a
-pair of sender and receiver; a *part*, or leg, is a call's request or its reply.
+A test calls methods such as `partition` or `drop` (class `RuleBuilder`), which add rules to a `Plan`. The real
+transport (transit.py) and the simulator then ask `Plan.outcome` for each message, and pass in the random generator. A
+*link* is a pair of sender and receiver; a *part*, or leg, is a call's request or its reply.
 
 Faults combine. Only a rule of the same kind and scope replaces another. A message meets the rules that match it in this
 order, and within each kind the oldest rule first:
@@ -115,8 +115,8 @@ class _Link:
     """None if no rule matches."""
 
 
-class Words(Generic[Added]):
-    """The methods ("words") that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
+class RuleBuilder(Generic[Added]):
+    """The methods that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
 
     Faults combine: chances are independent, delays add up, and cuts unite. A new rule replaces only an earlier rule of
     the same kind and scope. So a zero exempts no link from a wider fault, and raises. Nodes are named as in rules.py.
@@ -321,7 +321,7 @@ class Words(Generic[Added]):
 
 
 @dataclass(slots=True)
-class Plan(Words[tuple[Rule, ...]]):
+class Plan(RuleBuilder[tuple[Rule, ...]]):
     """The active rules, and counts of their effects. Each fault method returns the rules that it adds, for `remove`."""
 
     rules: tuple[Rule, ...] = ()
@@ -384,7 +384,7 @@ class Plan(Words[tuple[Rule, ...]]):
     # -- rules in and out ---------------------------------------------------------------------------------------------
 
     def add(self, word: str, *rules: Rule) -> tuple[Rule, ...]:
-        """Adds rules as `Words.add` describes, and returns them.
+        """Adds rules as `RuleBuilder.add` describes, and returns them.
 
         Args:
             word: The fault's name, such as "cut".
@@ -436,7 +436,7 @@ class Plan(Words[tuple[Rule, ...]]):
         for link in self._links.values():
             link.known = False
 
-    # -- what a reader sees -------------------------------------------------------------------------------------------
+    # -- counts --------------------------------------------------------------------------------------------------------
 
     def rows(self) -> list[dict[str, object]]:
         return [rule.row() for rule in self.rules]
@@ -454,7 +454,7 @@ class Plan(Words[tuple[Rule, ...]]):
         next change, so that its final counts can be reported."""
         return {rule_id: (counts.reached, counts.touched) for rule_id, counts in self._by_rule.items()}
 
-    # -- which rules hold ---------------------------------------------------------------------------------------------
+    # -- matching rules to a message -----------------------------------------------------------------------------------
 
     def _new_link(self, message: Message) -> _Link:
         if len(self._links) >= LINKS_MAX:
@@ -514,10 +514,10 @@ def _draw(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> FaultEffect:
     if drop := _first_hit(rules.drops, rng):
         counts.dropped += 1
         return _lost(drop.told_ms, rng)
-    delays = [_lateness(rules, counts, rng)]
+    delays = [_draw_delay_ms(rules, counts, rng)]
     if duplicate := _first_hit(rules.duplicates, rng):
         counts.duplicated += 1
-        delays.append(_lateness(rules, counts, rng) + rng.randint(*duplicate.late_ms))
+        delays.append(_draw_delay_ms(rules, counts, rng) + rng.randint(*duplicate.late_ms))
     if rules.holds:
         counts.held += 1
         for tally in rules.holds:
@@ -538,7 +538,7 @@ def _first_hit(rules: Sequence[tuple[RandomRule, _Tally]], rng: Random) -> Rando
     return None
 
 
-def _lateness(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> int:
+def _draw_delay_ms(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> int:
     """Draws the delay of one delivery, in milliseconds."""
     late_ms = 0
     for ms, tally in rules.delays:

@@ -37,7 +37,7 @@ RANGES: Final = ("ms", "late_ms", "told_ms")
 
 SYNC_MS: Final = number("a whole number of milliseconds, at least 0", lambda ms: ms >= 0 and ms % 1 == 0)
 
-UNTOLD_MS: Final[Range] = (1000, 4000)
+LOST_CALL_TIMEOUT_MS: Final[Range] = (1000, 4000)
 """Milliseconds until a lost call fails with a connection timeout, if no rule sets another time (`told_ms`)."""
 
 
@@ -68,7 +68,7 @@ class FaultEffect:
     """Whether the message is held for as long as `Plan.holds` is true; the delays start afterwards. Ray behaves like
     this: a call that is sent during a partition runs after the partition heals."""
     fails_after_ms: int | None = None
-    """For a lost message, the milliseconds until the call fails. If None, the call times out after `UNTOLD_MS`."""
+    """For a lost message, the milliseconds until the call fails. None: `LOST_CALL_TIMEOUT_MS`."""
 
 
 # -- rules -----------------------------------------------------------------------------------------------------------

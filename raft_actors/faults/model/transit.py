@@ -17,9 +17,9 @@ from random import Random
 from typing import Final, TypeAlias
 
 from raft_actors.faults.model.plan import Plan, RuleCounts
-from raft_actors.faults.model.rules import UNTOLD_MS, Message, Node, Rule
+from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Node, Rule
 
-Do: TypeAlias = Callable[[], None]
+Action: TypeAlias = Callable[[], None]
 
 UNDER_WAY_MAX: Final = 10_000
 """Maximum number of delayed or held messages, far above the callers' own limits. Further messages fail at once."""
@@ -43,8 +43,8 @@ class _Held:
 
     seen: HeldCall
     delays_ms: tuple[int, ...]
-    arrive: Do
-    lost: Do
+    arrive: Action
+    lost: Action
 
 
 class Transit:
@@ -54,10 +54,10 @@ class Transit:
         self.plan = Plan()
         self._rng = rng
         self._numbers = itertools.count(1)
-        self._late: list[tuple[int, int, Do]] = []
+        self._late: list[tuple[int, int, Action]] = []
         """A heap of (due time, sequence number to keep ties in order, callback)."""
         self._held: dict[int, _Held] = {}
-        self._undecided: list[tuple[Message, int, Do, Do]] | None = None
+        self._undecided: list[tuple[Message, int, Action, Action]] | None = None
         """The messages that departed before the rules were known, as (message, size, arrive, lost). None once the rules
         are known."""
 
@@ -65,7 +65,7 @@ class Transit:
         """Queues all messages from now on, until the next `set_rules` supplies the rules."""
         self._undecided = []
 
-    def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Do, lost: Do) -> bool:
+    def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Action, lost: Action) -> bool:
         """Sends one leg of a call. Returns True if the caller must deliver it right away. Otherwise `due` later returns
         `arrive` once for each delivery, or `lost`."""
         if self._undecided is not None:
@@ -86,7 +86,11 @@ class Transit:
                 for delay_ms in outcome.delays_ms:
                     self._later(now_ms + delay_ms, arrive)
             else:  # no delivery: the message is lost, and its caller is told so later
-                told_ms = self._rng.randint(*UNTOLD_MS) if outcome.fails_after_ms is None else outcome.fails_after_ms
+                told_ms = (
+                    self._rng.randint(*LOST_CALL_TIMEOUT_MS)
+                    if outcome.fails_after_ms is None
+                    else outcome.fails_after_ms
+                )
                 self._later(now_ms + told_ms, lost)
             return False
         return True
@@ -114,7 +118,7 @@ class Transit:
         """Messages that wait, in the order in which they were sent."""
         return tuple(held.seen for held in self._held.values())
 
-    def due(self, now_ms: int) -> list[Do]:
+    def due(self, now_ms: int) -> list[Action]:
         """Removes and returns the actions that are due by now, in order."""
         found = []
         while self._late and self._late[0][0] <= now_ms:
@@ -126,7 +130,7 @@ class Transit:
         """When the next action is due; None if none is scheduled."""
         return self._late[0][0] if self._late else None
 
-    def _later(self, at_ms: int, do: Do) -> None:
+    def _later(self, at_ms: int, do: Action) -> None:
         heapq.heappush(self._late, (at_ms, next(self._numbers), do))
 
 

@@ -41,7 +41,7 @@ from ray.exceptions import ActorDiedError, RayError
 from raft_actors.clock import monotonic_ms
 from raft_actors.faults.model.plan import RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
-from raft_actors.faults.model.transit import Do, HeldCall, Orders, Report, Transit
+from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
 from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
 from raft_actors.network.names import faults_name
 from raft_actors.network.pending import CallLost
@@ -111,7 +111,7 @@ class FaultyWire:
             if thread not in (None, threading.current_thread()):
                 thread.join(CLOSE_S)
 
-    def follow_by(self, thread: threading.Thread) -> None:
+    def start_subscriber(self, thread: threading.Thread) -> None:
         """Starts the thread that polls for rules. `close` joins this thread too, because Ray kills a thread that calls
         it after shutdown."""
         self._subscriber = thread
@@ -121,7 +121,7 @@ class FaultyWire:
     def closed(self) -> bool:
         return self.end.done()
 
-    # -- what the injector says and asks ------------------------------------------------------------------------------
+    # -- the injector's orders, and the reports to it ------------------------------------------------------------------
 
     def seed(self, seed: str) -> None:
         with self._changed:
@@ -156,7 +156,7 @@ class FaultyWire:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _depart(self, message: Message, size_bytes: int, arrive: Do, lost_: Do) -> bool:
+    def _depart(self, message: Message, size_bytes: int, arrive: Action, lost_: Action) -> bool:
         """Returns True if the caller must deliver the message now. Otherwise the wire's thread calls `arrive` or
         `lost_` later, unless the wire is closed."""
         with self._changed:
@@ -239,13 +239,13 @@ def lost() -> Future[Any]:
     return failed(CallLost("the call or its answer was lost by an injected fault"))
 
 
-# -- the injector that it follows -------------------------------------------------------------------------------------
+# -- polling the injector ----------------------------------------------------------------------------------------------
 
 
 INJECTOR_POLL_S: Final = 0.3
 """Seconds between two lookups while the injector is missing or does not answer."""
 ANSWER_S: Final = 5.0
-"""How long the injector may take; it answers within `injector.NEWS_S`."""
+"""How long the injector may take; it answers within `injector.LONG_POLL_S`."""
 
 
 def subscribe(group: str, node: Node) -> FaultyWire:
@@ -256,7 +256,7 @@ def subscribe(group: str, node: Node) -> FaultyWire:
     require_ray()
     wire = FaultyWire(node, Random(0))
     wire.wait_for_rules()
-    wire.follow_by(threading.Thread(target=_Subscriber(group, wire).run, name=f"faults for {node}", daemon=True))
+    wire.start_subscriber(threading.Thread(target=_Subscriber(group, wire).run, name=f"faults for {node}", daemon=True))
     return wire
 
 
@@ -329,10 +329,10 @@ class _Subscriber:
         except ActorDiedError:
             self._forget()
             return False
-        self._obey(orders)
+        self._apply_orders(orders)
         return True
 
-    def _obey(self, orders: Orders) -> None:
+    def _apply_orders(self, orders: Orders) -> None:
         if not self._version:  # these are this injector's first orders
             self._wire.seed(orders.seed)
         if orders.version != self._version:

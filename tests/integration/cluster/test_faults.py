@@ -115,7 +115,7 @@ class TestConnecting:
     def test_all_members_and_clients_subscribe_to_the_injector(
         self, injector: Faults, c1: kv.Client, c2: kv.Client
     ) -> None:
-        assert {*ALL, "c1", "c2"} <= set(injector.followers())
+        assert {*ALL, "c1", "c2"} <= set(injector.subscribers())
 
     def test_the_agent_runs_before_the_first_fault(self, injector: Faults) -> None:
         actors = ray._private.state.actors().values()
@@ -316,9 +316,9 @@ class TestProcesses:
         injector.restart(down)
         eventually(lambda: row_of(NAME, down).state == "running")
         assert all(row["t_end"] for row in injector.faults()[-2:])
-        eventually(lambda: down in injector.followers())  # the member runs before it subscribes
+        eventually(lambda: down in injector.subscribers())  # the member runs before it subscribes
         injector.kill(f"s{down}")
-        assert down in injector.followers(), "what was killed before is not this one"
+        assert down in injector.subscribers(), "what was killed before is not this one"
 
     @pytest.mark.slow_cluster
     def test_the_keeper_recreates_removed_actors(self, injector: Faults, c1: kv.Client) -> None:
@@ -368,11 +368,11 @@ class TestProcesses:
         injector.kill(f"s{stopped}")
         injector.isolate(stopped)
         assert process.status() == psutil.STATUS_STOPPED
-        assert stopped not in injector.followers()
+        assert stopped not in injector.subscribers()
         (pause,) = [row for row in injector.faults()[-3:] if row["kind"] == "pause"]
         assert pause["t_end"] is None
         assert injector.resume(stopped)
-        assert stopped in injector.followers(), "and it obeys, though it was isolated while it stood still"
+        assert stopped in injector.subscribers(), "and it obeys, though it was isolated while it stood still"
 
     @pytest.mark.slow_cluster
     def test_a_stopped_process_continues_though_the_injector_is_dead(self, group_name: str, data_dir: str) -> None:

@@ -216,7 +216,7 @@ class TestARun:
             monkeypatch.setattr(raft_actors.kv.discovery, "group_options", lambda *_, **__: {})
             with kv.connect(group_name, label="late") as late:
                 late.put("k", 1)
-                assert "late" in injector.followers()
+                assert "late" in injector.subscribers()
             kv.shutdown(group_name)
         (directory,) = recorded(tmp_path)
         assert "late" in set(analysis.load_run(directory).ops.client)

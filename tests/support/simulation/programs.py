@@ -75,7 +75,7 @@ def experiment(store: kv.Client, injector: Faults, until: Until) -> None:
 
     injector.kill(killed := injector.pick("leader", timeout_s=PATIENT_S))
     store.put("k", "after the kill")
-    until(lambda: killed in injector.followers())
+    until(lambda: killed in injector.subscribers())
 
     injector.pause(paused := injector.pick("follower", timeout_s=PATIENT_S), for_s=PATIENT_S)
     assert store.get("k") == "after the kill"

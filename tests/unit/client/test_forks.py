@@ -103,7 +103,7 @@ CALLS: dict[str, Callable[[], object]] = {
     "a group of the parent": lambda: raft_actors.Group("prod").query(b""),
     "its peers": lambda: raft_actors.Group("prod").peers,
     "its members": lambda: kv.membership("prod").list(),
-    "its faults": lambda: Faults("prod", ActorLink("prod", None)).followers(),
+    "its faults": lambda: Faults("prod", ActorLink("prod", None)).subscribers(),
 }
 
 

@@ -19,7 +19,7 @@ class FakeInjector:
         self.now_s = 0.0
         self.up_s = starts_s
         self.followed_s = starts_s + follows_s
-        self.followers = SimpleNamespace(remote=lambda: self.answer)
+        self.subscribers = SimpleNamespace(remote=lambda: self.answer)
         self.start_agents = SimpleNamespace(remote=lambda members: lambda: None)
 
     def monotonic(self) -> float:
@@ -55,7 +55,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def test_the_injectors_startup_time_does_not_count_against_the_timeout(connect: Any) -> None:
     world = FakeInjector(starts_s=14.0, follows_s=0.3)
-    assert connect(world, SimpleNamespace(remote=lambda *_: world)).followers() == [0, 1, 2]
+    assert connect(world, SimpleNamespace(remote=lambda *_: world)).subscribers() == [0, 1, 2]
 
 
 def test_members_that_do_not_subscribe_are_named_at_the_timeout(connect: Any) -> None:

@@ -20,6 +20,7 @@ from raft_actors.faults.control import Faults
 from raft_actors.faults.injector import FaultInjector
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Cut, Drop, Isolate, Node
+from raft_actors.faults.model.transit import Report
 
 
 @pytest.fixture
@@ -27,6 +28,15 @@ def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
     for of_its_process in ("switch_threads_often", "set_up_logging"):
         monkeypatch.setattr(raft_actors.faults.injector, of_its_process, lambda: None)
     return FaultInjector("g", None, 0, "n")
+
+
+def test_the_actor_answers_under_the_old_name_of_subscribers(injector: FaultInjector) -> None:
+    async def play() -> None:
+        await injector.subscribe(Report(node="c1", process="a", pid=1, node_id="n", version=0))
+        with pytest.warns(DeprecationWarning, match=r"use FaultInjector\.subscribers$"):
+            assert await injector.followers() == await injector.subscribers() == ("c1",)
+
+    asyncio.run(play())
 
 
 def test_a_rejected_fault_does_not_disturb_a_fault_added_concurrently(

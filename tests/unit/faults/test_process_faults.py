@@ -129,7 +129,7 @@ def test_a_disk_fault_addressed_to_a_server_also_ends_the_peers_pause(
         await w.faults.do(*fault)
 
     asyncio.run(play())
-    assert not w.faults.stands_still(0, 7)
+    assert not w.faults.is_paused(0, 7)
 
 
 def test_a_rejected_node_kill_raises_at_once(

@@ -41,7 +41,7 @@ class Store(Faults):
 
     def subscribe(self, node: Node, pid: int, version: int = 10**9) -> None:
         """By default the process has applied all future orders."""
-        self.real._subscribers.take(Report(node=node, process=str(node), pid=pid, node_id="n", version=version))
+        self.real._subscribers.record(Report(node=node, process=str(node), pid=pid, node_id="n", version=version))
 
     def find_actor(self, name: str) -> SimpleNamespace:
         async def status() -> object:

@@ -122,6 +122,12 @@ class TestNetwork:
 
 
 class TestProcesses:
+    def test_the_old_name_of_subscribers_works_and_warns_at_the_callers_line(self, sim: Sim) -> None:
+        sim.connect("c1")
+        with pytest.warns(DeprecationWarning, match=r"^Faults\.followers is .* use Faults\.subscribers$") as caught:
+            assert sim.faults.followers() == sim.faults.subscribers() == [0, 1, 2, "c1"]
+        assert [each.filename for each in caught] == [__file__]
+
     def test_a_killed_leader_is_replaced_and_returns(self, sim: Sim) -> None:
         store, first = sim.connect("c1"), sim.faults.pick("leader")
         store.put("k", 1)
@@ -129,9 +135,9 @@ class TestProcesses:
         with pytest.raises(FaultFailed, match="no leader for this fault now"):
             sim.faults.kill("leader")
         assert sim.faults.pick("leader") != first
-        assert first not in sim.faults.followers()
+        assert first not in sim.faults.subscribers()
         sim.sleep(RESTART_S)
-        assert (sim.faults.followers(), store.get("k")) == ([0, 1, 2, "c1"], 1)
+        assert (sim.faults.subscribers(), store.get("k")) == ([0, 1, 2, "c1"], 1)
 
     def test_a_member_that_is_kept_down_returns_only_after_restart(self, sim: Sim) -> None:
         began_s = sim.now_s
@@ -143,7 +149,7 @@ class TestProcesses:
         sim.faults.restart(1)
         down_s = round(sim.now_s - began_s, 3)
         assert 20 <= down_s <= 20.02, "pick may end one poll after its timeout"
-        assert (sim.faults.followers(), lengths_s(sim)) == ([0, 1], [down_s, None, 0])
+        assert (sim.faults.subscribers(), lengths_s(sim)) == ([0, 1], [down_s, None, 0])
         sim.faults.pick("leader")
         assert [row["params"]["took_effect"] for row in sim.faults.faults()] == [True, True, None]
 
@@ -153,35 +159,35 @@ class TestProcesses:
         sim.sleep(RESTART_S - 0.1)
         sim.faults.kill(2)
         sim.sleep(RESTART_S - 0.1)
-        assert sim.faults.followers() == [0, 1]
+        assert sim.faults.subscribers() == [0, 1]
         sim.sleep(0.2)
-        assert sim.faults.followers() == [0, 1, 2]
+        assert sim.faults.subscribers() == [0, 1, 2]
 
     def test_a_pause_ends_by_itself_and_its_timer_ends_no_later_pause(self, sim: Sim) -> None:
         sim.faults.pause(2, for_s=1)
         sim.sleep(0.5)
         sim.faults.pause(2, for_s=2)
         sim.sleep(1.9)
-        assert sim.faults.followers() == [0, 1]
+        assert sim.faults.subscribers() == [0, 1]
         sim.sleep(0.2)
-        assert (sim.faults.followers(), lengths_s(sim), sim.faults.resume(2)) == ([0, 1, 2], [0.5, 2], False)
+        assert (sim.faults.subscribers(), lengths_s(sim), sim.faults.resume(2)) == ([0, 1, 2], [0.5, 2], False)
 
     def test_a_kill_ends_the_pause_of_only_its_own_process(self, sim: Sim) -> None:
         sim.faults.pause(2)
         sim.faults.kill("s2")
         sim.sleep(5)
-        assert (sim.faults.followers(), lengths_s(sim)) == ([0, 1], [None, 0])
+        assert (sim.faults.subscribers(), lengths_s(sim)) == ([0, 1], [None, 0])
         sim.faults.kill(2, only="peer")
         sim.sleep(5)
-        assert (sim.faults.followers(), lengths_s(sim)) == ([0, 1, 2], [5, 0, 0])
+        assert (sim.faults.subscribers(), lengths_s(sim)) == ([0, 1, 2], [5, 0, 0])
 
     def test_a_pause_of_a_dead_process_holds_its_successor_back(self, sim: Sim) -> None:
         sim.faults.kill(2)
         sim.faults.pause(2)
         sim.sleep(5)
-        assert sim.faults.followers() == [0, 1]
+        assert sim.faults.subscribers() == [0, 1]
         assert sim.faults.resume(2)
-        assert sim.faults.followers() == [0, 1, 2]
+        assert sim.faults.subscribers() == [0, 1, 2]
 
     def test_a_paused_server_answers_no_client_while_its_peer_leads(self, sim: Sim) -> None:
         store, leader = sim.connect(), sim.faults.pick("leader")
@@ -195,10 +201,10 @@ class TestProcesses:
         sim.sleep(0.005)
         runs = []
         for _ in range(8):
-            runs.append(2 in sim.faults.followers())
+            runs.append(2 in sim.faults.subscribers())
             sim.sleep(0.01)
         assert runs == [False, False, False, True] * 2
-        assert (sim.faults.resume(2), sim.faults.end_slow(2), sim.faults.followers()) == (False, True, [0, 1, 2])
+        assert (sim.faults.resume(2), sim.faults.end_slow(2), sim.faults.subscribers()) == (False, True, [0, 1, 2])
         sim.faults.slow(2, stop_ms=0, run_ms=0, for_s=0.1)
         sim.sleep(0.2)
         assert lengths_s(sim) == [0.085, 0.1]
@@ -210,7 +216,7 @@ class TestProcesses:
             faults.kill(2, stay_down=True)
             sim.sleep(5)
         assert lengths_s(sim) == [5, 5, 5]
-        assert sim.faults.followers() == [0, 1, 2]
+        assert sim.faults.subscribers() == [0, 1, 2]
         sim.connect().put("k", 1)
 
     def test_a_coroutine_can_wait_for_a_leader_and_kill_it(self, sim: Sim) -> None:

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from raft_actors.faults.model.rules import (
-    UNTOLD_MS,
+    LOST_CALL_TIMEOUT_MS,
     Cut,
     Delay,
     Drop,
@@ -132,11 +132,11 @@ class TestLost:
             network = Network(rule, seed=seed)
             assert not network.send("a", now_ms=10_000)
             told.add(network.transit.next_ms)
-            assert network.at(10_000 + UNTOLD_MS[1]) == ["a lost"]
+            assert network.at(10_000 + LOST_CALL_TIMEOUT_MS[1]) == ["a lost"]
         times = sorted(at for at in told if at is not None)
         assert len(times) > 90, "each time is drawn separately"
-        assert 10_000 + UNTOLD_MS[0] <= times[0]
-        assert times[-1] <= 10_000 + UNTOLD_MS[1]
+        assert 10_000 + LOST_CALL_TIMEOUT_MS[0] <= times[0]
+        assert times[-1] <= 10_000 + LOST_CALL_TIMEOUT_MS[1]
 
     def test_a_heal_does_not_bring_back_a_lost_message(self) -> None:
         network = Network(Cut(src=0, dst=1), Unavailable(told_ms=(50, 50)))
@@ -272,7 +272,7 @@ def test_each_message_arrives_once_for_each_copy_or_is_told_lost_once() -> None:
                     network.transit.end_held(held.number, rng.random() < 0.5, now_ms)
             network.at(now_ms)
         network.transit.set_rules((), 1000)
-        network.at(1000 + UNTOLD_MS[1])
+        network.at(1000 + LOST_CALL_TIMEOUT_MS[1])
         assert network.transit.next_ms is None
         ended = [name.removesuffix(" lost") for name in network.done]
         assert len(ended) == len(set(ended)), "none of these rules makes copies"

@@ -375,7 +375,7 @@ class TestClose:
     def test_close_joins_the_subscriber_thread(self, wire: FaultyWire) -> None:
         """That thread calls Ray, and a call after Ray's shutdown would end the process."""
         follower = threading.Thread(target=wire.end.result)
-        wire.follow_by(follower)
+        wire.start_subscriber(follower)
         assert follower.is_alive()
         wire.close()
         assert not follower.is_alive()

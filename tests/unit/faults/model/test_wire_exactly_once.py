@@ -39,7 +39,7 @@ RULES = st.lists(
     max_size=5,
 )
 TOLD_SOON = Unavailable(told_ms=(0, 3))
-"""Reports a lost call within 3 ms, instead of after UNTOLD_MS."""
+"""Reports a lost call within 3 ms, instead of after LOST_CALL_TIMEOUT_MS."""
 
 
 class CalleeError(Exception):
