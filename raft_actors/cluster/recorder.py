@@ -55,7 +55,7 @@ from raft_actors.network.actors import (
 from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import faults_name, recorder_name
 from raft_actors.network.priority import with_priority
-from raft_actors.peer.status import PeerEvent
+from raft_actors.peer.event_journal import PeerEvent
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows

@@ -1,44 +1,45 @@
-"""The Ray actor of a Raft peer: its remote methods, its actor options, and its access to the node's files.
+"""The Ray actor of a Raft peer, whose methods `request_vote`, `append_entries` and `install_snapshot` are Raft's RPCs.
 
-The logic is in the base class `Peer` (peer.py). The callers are the other peers, the member's *application* (the actor
-with the state machine), and the *keeper* (the actor that supervises the group). Some methods are named after those of
-Ruaft, the Rust library that this project re-creates.
+For example, a candidate calls `request_vote`:
+
+1. `Runtime.receive` (runtime.py) decodes the request, and passes it to the engine (engine.py) as an event.
+2. The engine calls the pure Raft core, in which `handle_request_vote` (core/election.py) decides.
+3. The engine holds the reply back until the vote is on disk. `request_vote` then returns the reply.
+
+The other methods serve the member's *application* (the actor with the state machine), the *keeper* (the actor that
+supervises the group) and operators. Some are named after those of Ruaft, the Rust library that this project re-creates.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import threading
 import time
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import psutil
 import ray
 
-from raft_actors import peer as lazily
 from raft_actors._version import __version__
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
-from raft_actors.core.types import DirectoryId, EntryId, MemberId
-from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, StorageError, Superseded
+from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, Superseded
 from raft_actors.failures import Failures
-from raft_actors.faults.model.wire import subscribe
-from raft_actors.network.actors import DIRECT, detached, was_restarted
+from raft_actors.network.actors import detached
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
 from raft_actors.peer.application_listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
-from raft_actors.peer.environment import PeerOptions, Transport
+from raft_actors.peer.environment import PeerOptions
+from raft_actors.peer.event_journal import PeerEvent
+from raft_actors.peer.node_environment import NodeEnvironment
 from raft_actors.peer.peer import Peer
-from raft_actors.peer.status import OwnRow, PeerDescription, PeerEvent, ProcessRow
-from raft_actors.peer.transport import RayTransport
-from raft_actors.preflight import require_calls
+from raft_actors.peer.status import OwnRow, PeerDescription, ProcessRow
 from raft_actors.process import end_process, give_memory_back, niceness, switch_threads_often
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
@@ -47,71 +48,12 @@ from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import FetchedRecorder, RunClock
-from raft_actors.storage.custom import LabelledStorage
-from raft_actors.storage.directory import (
-    clear_stopped,
-    exchange_archive_path,
-    read_restorable_mark,
-    read_stopped,
-    settle_superseded,
-    write_restorable_mark,
-    write_stopped,
-    write_superseded,
-)
-from raft_actors.storage.inspection import ephemeral_scope, member_path, peek_identity
-from raft_actors.storage.interface import Reading, Storage
-from raft_actors.storage.starts import record_start
-from raft_actors.storage.wal import FileStorage, is_file_storage
+from raft_actors.storage.inspection import ephemeral_scope, member_path
 from raft_actors.system import boot_id
-
-if TYPE_CHECKING:
-    from raft_actors.archive.bucket import Bucket
-
-LOG: Final = logging.getLogger("raft_actors.peer")
-
-HAND_OVER_S: Final = 2.0
-"""Seconds to wait for each attempt to transfer leadership."""
-DRAIN_S: Final = 3.0
-"""Seconds that a peer whose node leaves waits for its last upload."""
-CLOSE_S: Final = 4.0
-"""Seconds that a peer whose process is ending waits for its daemons and its log to close."""
-ANSWER_S: Final = 0.2
-"""Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
-LEAVE_S: Final = 5.0
-"""Seconds to wait for Ray to kill this process before it exits by itself."""
 
 
 class RayPeer(Peer):
-    """The actor's methods: those of `Peer`, some in the concurrency groups below, and those specific to Ray."""
-
-    peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
-    snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
-    save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
-    shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
-    # Not in "save", whose one thread may still wait for a snapshot that the shutdown has given up.
-    await_followers = ray.method(concurrency_group="ask")(Peer.await_followers)
-    ask = ray.method(concurrency_group="ask")(Peer.ask)
-    end_archive = ray.method(concurrency_group="ask")(Peer.end_archive)
-    _member = "?"
-    """The member id as text. The class has a default, so that `repr` works before the constructor has run."""
-
-    def __init__(self, options: PeerOptions) -> None:
-        switch_threads_often()
-        probe_idle_connections()
-        give_memory_back()
-        set_up_logging()
-        self._made_with = options
-        self._member = str(options.member_id)
-        self._rows = FetchedRecorder()
-        retried = Failures(f"store={options.group} member={options.member_id}")
-        records = CallRecords(options.member_id, self._rows, options.config.rpc_deadline_ms)
-        environment = _Node(options, records, retried)
-        super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
-        address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
-        self._listener = ApplicationListener(address, self.running, retried)
-
-    def __repr__(self) -> str:
-        return f"RaftPeer({self._member})"
+    """One Raft node as a Ray actor. It also has the methods of `Peer`."""
 
     # -- Raft's three calls --------------------------------------------------------------------------------------------
     # Each takes an encoded request in fragments, and returns the encoded reply, or None if there is no reply. The
@@ -177,7 +119,7 @@ class RayPeer(Peer):
         else:
             runtime.slice_arrived(job, SLICE.decode(head), data)
 
-    # -- people -------------------------------------------------------------------------------------------------------
+    # -- appending and reading without a client ------------------------------------------------------------------------
 
     def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
         """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
@@ -229,6 +171,8 @@ class RayPeer(Peer):
                     "try again, and check that a majority of the members is running"
                 )
 
+    # -- status and recording ------------------------------------------------------------------------------------------
+
     def describe(self) -> PeerDescription:
         return {**super().describe(), **_process_row(self._options)}
 
@@ -263,6 +207,39 @@ class RayPeer(Peer):
         here = os.getpid()
         return here, boot_id(), *self._rows.fetch(clock, after if process == here else 0)
 
+    # -- the actor's process -------------------------------------------------------------------------------------------
+
+    _member = "?"
+    """The member id as text. The class has a default, so that `repr` works before the constructor has run."""
+
+    def __init__(self, options: PeerOptions) -> None:
+        switch_threads_often()
+        probe_idle_connections()
+        give_memory_back()
+        set_up_logging()
+        self._made_with = options
+        self._member = str(options.member_id)
+        self._rows = FetchedRecorder()
+        retried = Failures(f"store={options.group} member={options.member_id}")
+        records = CallRecords(options.member_id, self._rows, options.config.rpc_deadline_ms)
+        environment = NodeEnvironment(options, records, retried)
+        super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
+        address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
+        self._listener = ApplicationListener(address, self.running, retried)
+
+    def __repr__(self) -> str:
+        return f"RaftPeer({self._member})"
+
+    # These methods of `Peer` run in a concurrency group too.
+    peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
+    snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
+    save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
+    shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
+    # Not in "save", whose one thread may still wait for a snapshot that the shutdown has given up.
+    await_followers = ray.method(concurrency_group="ask")(Peer.await_followers)
+    ask = ray.method(concurrency_group="ask")(Peer.ask)
+    end_archive = ray.method(concurrency_group="ask")(Peer.end_archive)
+
     def kill(self, timeout_s: float = 10.0) -> None:
         """Ruaft's `kill`: shut down cleanly, raise any recorded failures, then exit the process."""
         me = ray.get_runtime_context().current_actor
@@ -291,6 +268,18 @@ class RayPeer(Peer):
         self.drain_archive(DRAIN_S)
         with contextlib.suppress(PeerFailed):  # the failures are already logged
             super().kill(CLOSE_S)
+
+
+HAND_OVER_S: Final = 2.0
+"""Seconds to wait for each attempt to transfer leadership."""
+DRAIN_S: Final = 3.0
+"""Seconds that a peer whose node leaves waits for its last upload."""
+CLOSE_S: Final = 4.0
+"""Seconds that a peer whose process is ending waits for its daemons and its log to close."""
+ANSWER_S: Final = 0.2
+"""Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
+LEAVE_S: Final = 5.0
+"""Seconds to wait for Ray to kill this process before it exits by itself."""
 
 
 def _exit_permanently(me: Any) -> None:
@@ -340,115 +329,3 @@ def _process_row(options: PeerOptions) -> ProcessRow:
 @cache
 def _ephemeral_scope(data_dir: str | None, group: str, member_id: MemberId) -> str | None:
     return ephemeral_scope(member_path(data_dir, group, member_id))
-
-
-class _Node:
-    """The peer's `Environment` on a real node: the data directory with its marker files, and Ray as the transport.
-    environment.py documents each method."""
-
-    def __init__(self, options: PeerOptions, records: CallRecords, retried: Failures) -> None:
-        self._records = records
-        self._retried = retried
-        self._options = options
-        self._wire = DIRECT
-        # The archive's path and the generation under which this group owns it; None without an archive.
-        self._generation = (
-            None if options.archive is None else (options.archive.uri(options.group), options.archive.generation)
-        )
-        self._opened_id: DirectoryId | None = None
-        """The id of the directory that was opened, if any. `peek` returns another id if the directory was replaced."""
-        self._path = member_path(options.data_dir, options.group, options.member_id)
-
-    def open_storage(self, reading: Reading) -> Storage:
-        require_calls()
-        options = self._options
-        is_ours = is_file_storage(options.open_storage)
-        opening = partial(
-            partial(FileStorage.open, reading=reading) if is_ours else options.open_storage,
-            self._path,
-            group=options.group,
-            member_id=options.member_id,
-            segment_bytes_max=options.config.segment_bytes,
-            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
-        )
-        storage: Storage
-        if is_ours:
-            storage = opening()
-        else:
-            os.umask(0o077)  # so that the folder and the files that the persister creates are private from the start
-            with reading():  # a custom storage does not say when it only reads
-                storage = LabelledStorage(
-                    opening, self._path, options.group, options.member_id, options.allow_unsafe_data_dir
-                )
-        self._opened_id = storage.recovered.incarnation.directory_id
-        return storage
-
-    def peek(self) -> DirectoryId | None:
-        return peek_identity(self._path, group=self._options.group, member_id=self._options.member_id)
-
-    def open_transport(self, others: tuple[MemberId, ...], hello: bytes) -> Transport:
-        options = self._options
-        self._wire = subscribe(options.group, options.member_id) if options.faults else DIRECT
-        return RayTransport(options.group, others, hello, self._wire, self._records, self._retried)
-
-    def finish_sync(self, began_s: float) -> None:
-        self._wire.finish_sync(began_s)
-
-    def stopped_reason(self) -> str | None:
-        """A new actor, as after a shutdown, may come with new code. So it retries a state machine that has stopped."""
-        reason = read_stopped(self._path) if os.path.isdir(self._path) else None
-        if reason is not None and reason.startswith(application_messages.MACHINE_STOPPED) and not was_restarted():
-            self.clear_stopped()
-            return None
-        return reason
-
-    def write_stopped(self, reason: str) -> None:
-        """Write the STOPPED file, unless another directory has replaced ours: its member may be running."""
-        if self._opened_id in (None, self.peek()):  # None: opening has failed, so there is no id to compare
-            write_stopped(self._path, reason)
-
-    def clear_stopped(self) -> None:
-        if os.path.isdir(self._path):
-            clear_stopped(self._path)
-
-    def open_bucket(self, uri: str, options: Mapping[str, str]) -> Bucket:
-        return lazily.open_bucket(uri, options, must_exist=True)
-
-    def dropped_archive(self) -> str | None:
-        uri = None if self._generation is None else self._generation[0]
-        try:
-            before = exchange_archive_path(self._path, uri)
-        except (OSError, StorageError):  # a full disk must not stop a member over a warning
-            return None
-        return before if uri is None else None
-
-    def record_start(self, last: EntryId) -> Mapping[str, EntryId]:
-        archive = self._options.archive
-        earlier = (archive and archive.earlier_starts) or {}
-        if not os.path.isdir(self._path):
-            return earlier
-        return record_start(self._path, None if archive is None else archive.start_id, last, earlier)
-
-    def superseded_reason(self) -> str | None:
-        return settle_superseded(self._path, self._generation) if os.path.isdir(self._path) else None
-
-    def write_superseded(self, reason: str) -> None:
-        """Write the DEPOSED file, unless another directory has replaced ours: it may belong to the successor."""
-        if self._generation is not None and self._opened_id == self.peek():
-            write_superseded(self._path, self._generation, reason)
-
-    def restorable_id(self) -> str | None:
-        return read_restorable_mark(self._path) if os.path.isdir(self._path) else None
-
-    def write_restorable_mark(self, pending_id: str) -> None:
-        if self._opened_id == self.peek():
-            write_restorable_mark(self._path, pending_id)
-
-    def end_process(self, why: str) -> None:
-        LOG.error(
-            "store=%s member=%s exits its process so that Ray restarts it (check `raft-kv status` if this repeats): %s",
-            self._options.group,
-            self._options.member_id,
-            why,
-        )
-        end_process()  # not exit_actor: Ray must restart the actor

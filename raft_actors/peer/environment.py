@@ -2,11 +2,8 @@
 
 - `Transport`: calls to other peers, implemented by transport.py.
 - `ApplicationLink`: the connection to the process with the state machine, by application_listener.py.
-- `Environment`: the node's data directory, its marker files, and the archive's bucket, by actor.py.
+- `Environment`: the node's data directory, its marker files, and the archive's bucket, by node_environment.py.
 - `Ports`: the non-blocking actions that the peer's logic (engine.py) requests, by effect_runner.py.
-
-Of the marker files, STOPPED keeps a failed member down. COUNTS says that the group can be restored from its archive,
-and DEPOSED that another cluster has taken the archive over. STARTS lists the launches that have used the directory.
 """
 
 from __future__ import annotations

@@ -27,9 +27,9 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from raft_actors import peer as lazily
+from raft_actors.clock import Clock
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.events import Question
@@ -52,13 +52,13 @@ from raft_actors.network.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
 from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import Environment, PeerOptions
+from raft_actors.peer.environment import Environment, PeerOptions, Ports
+from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.membership import Membership, well_formed
 from raft_actors.peer.replays import OpenedLog, has_commands_after
 from raft_actors.peer.runtime import Runtime
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.status import (
-    EventJournal,
     OwnDescription,
     OwnRow,
     PeerState,
@@ -76,6 +76,9 @@ from raft_actors.protocol.slices import Slice
 from raft_actors.retry import Backoff
 from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
+
+if TYPE_CHECKING:
+    from raft_actors.peer.upload_daemon import UploadDaemon
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
 """First and longest wait between attempts to lock the directory: a zombie of a dead raylet holds it for seconds."""
@@ -116,7 +119,7 @@ class Peer:
         self._storage: Storage | None = None
         self.runtime: Runtime | None = None
         """The runtime while the peer runs, else None. It may be about to stop."""
-        self._uploads: lazily.UploadDaemon | None = None
+        self._uploads: UploadDaemon | None = None
         """Set with `runtime`, if the group has an archive."""
         self._superseded: str | None = None
         """Why another cluster owns the archive, if the DEPOSED file said so when the directory was opened."""
@@ -251,33 +254,45 @@ class Peer:
         # The member must wait for the archive's first snapshot if this launch has a `pending_id`, unless the COUNTS
         # file holds the same id: then the member has learned before its restart that the group is restorable.
         is_pending = archive is not None and archive.pending_id not in (None, self._restorable_id)
+
+        def create_engine(clock: Clock, ports: Ports) -> PeerEngine:
+            engine = PeerEngine(
+                state=state,
+                genesis=genesis,
+                config=self._options.config,
+                clock=clock,
+                rng=self._rng,
+                ports=ports,
+                log_bytes=storage.log_bytes,
+                node=self._node,
+                check_every_event=self._options.faults,
+                archive_uri=None if archive is None else archive.uri(self._options.group),
+                is_pending=is_pending,
+                has_user_class=self._options.has_user_class,
+            )
+            if engine.archive is not None and self._superseded is not None:
+                engine.archive.supersede(self._superseded)
+            return engine
+
         self.runtime = Runtime(
-            state=state,
+            create_engine,
             genesis=genesis,
             config=self._options.config,
-            rng=self._rng,
             storage=storage,
             transport=self._environment.open_transport(others, encode_hello(hello)),
-            note=self.journal.note,
-            failed=self._fail,
-            trace=self.journal.trace if self.journal.is_tracing else None,
-            node=self._node,
-            check_every_event=self._options.faults,
-            archive_uri=None if archive is None else archive.uri(self._options.group),
-            is_pending=is_pending,
-            superseded=self._superseded,
             write_watch=self._write_watch,
             finish_sync=self._environment.finish_sync,
-            has_user_class=self._options.has_user_class,
+            journal=self.journal,
+            failed=self._fail,
         )
         self._writers = self.runtime.writers
         self._enter(PeerState.RUNNING)
         self.runtime.start()
         if archive is not None:
+            from raft_actors.peer.upload_daemon import UploadDaemon  # noqa: PLC0415 - it loads the code of the archive
+
             archive = replace(archive, earlier_starts=self._earlier_starts)
-            self._uploads = lazily.UploadDaemon(
-                self.runtime, storage, archive, self._environment, was_pending=is_pending
-            )
+            self._uploads = UploadDaemon(self.runtime, storage, archive, self._environment, was_pending=is_pending)
 
     def bootstrap(self, data: bytes) -> str | None:
         """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
@@ -355,7 +370,7 @@ class Peer:
                 return why
         return None
 
-    # -- end ----------------------------------------------------------------------------------------------------------
+    # -- failure and shutdown ------------------------------------------------------------------------------------------
 
     def _fail(self, why: str, cause: BaseException | None) -> None:
         """Fail this member. Any thread may call this, even a dying daemon, so a new thread does the shutdown."""
@@ -478,7 +493,7 @@ class Peer:
         archive = None if (runtime := self.runtime) is None else runtime.engine.archive
         return b"" if archive is not None and archive.confirms(b"".join(data)) else None
 
-    # -- people, and the application ----------------------------------------------------------------------------------
+    # -- calls of the application, the keeper and operators ------------------------------------------------------------
 
     def running(self) -> Runtime | application_messages.NotReady:
         """Returns the runtime that handles the application's messages, or the reason why it must retry."""
@@ -618,7 +633,7 @@ class Peer:
         meta = runtime.query(lambda engine: snapshot_of(engine.state, last), ASK_TIMEOUT_MS)
         return self._status.snapshot_header(meta) if isinstance(meta, SnapshotMeta) else None
 
-    # -- questions ----------------------------------------------------------------------------------------------------
+    # -- status --------------------------------------------------------------------------------------------------------
 
     def get_state(self) -> tuple[int, bool]:
         """Returns (term, is leader), which may already be stale; (0, False) when not running."""

@@ -1,16 +1,23 @@
-"""The named daemon threads that drive a running peer's engine.
+"""The named daemon threads of a running peer, which time elections, send heartbeats, replicate and apply the log.
 
-The *engine* (engine.py) is the peer's Raft logic, which is single-threaded and never blocks. `Peer` creates one
-`Runtime` and passes it every incoming call, from other peers and from the *application*, the process with the state
-machine. The daemons are named after those of Ruaft, the Rust library that this project re-creates.
+    daemon               what it does                                                  its loop is in
+    "election timer"     reports that no leader was heard in time                      `_watch_deadlines`
+    "heartbeats"         reports the end of each heartbeat interval                    `_run_heartbeats`
+    "sync log entries"   sends the calls to other peers: appends, and votes too        work_queues.py
+    "apply command"      sends committed entries to the application                    work_queues.py
+    "verify authority"   ends the reads that no majority has confirmed in time         `_watch_reads`
+    "disk", "snapshot"   write the log, and the snapshot files                         disk.py
+    "engine"             runs the jobs that other threads have left in the inbox       `_run_engine`
 
-Data flows one way. Ray's handler threads, timers, the disk and finished calls put jobs into the inbox. The thread that
-holds the engine's mutex is the engine thread, and steps the engine (work_queues.py). The engine fills the queues of
-four daemons, which do the slow work: "disk" and "snapshot" write files, "sync log entries" calls other peers, and
-"apply command" sends to the application. Three more daemons are timers: "election timer", "heartbeats", and "verify
-authority", which ends overdue reads. timers.py says when each is due.
+The first five are named after those of Ruaft, the Rust library that this project re-creates. The *application* is the
+process with the state machine.
 
-Most calls that need an answer work like `propose`. The calling thread draws a number and a *mailbox* from
+No daemon decides anything. The *engine* (engine.py) is the peer's Raft logic, which is single-threaded and never
+blocks. Ray's handler threads, the timers, the disk and finished calls put jobs into its inbox. The thread that holds
+the engine's mutex is the engine thread, and runs those jobs (work_queues.py). The engine in turn fills the queues of
+the daemons that do the slow work.
+
+Most calls that need an answer work like `receive`. The calling thread draws a number and a *mailbox* from
 `PendingReplies`, submits a job that carries the number, and waits at the mailbox. The engine answers under that number,
 in the same step or a later one. Nothing waits for ever.
 """
@@ -18,27 +25,26 @@ in the same step or a later one. Nothing waits for ever.
 from __future__ import annotations
 
 import queue
-import random
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypedDict, TypeVar
 
-from raft_actors.clock import MonotonicClock
+from raft_actors.clock import Clock, MonotonicClock
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis
 from raft_actors.core.events import HelloReceived, IncarnationEnded, Question, RequestReceived
 from raft_actors.core.messages import Envelope
-from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, RequestId, WriteClass
 from raft_actors.errors import DaemonFailed
 from raft_actors.peer.disk import Disk
 from raft_actors.peer.disk_faults import WriteWatch
-from raft_actors.peer.effect_runner import ENGINE_DAEMON, EffectRunner, Mailbox, Note, Queues, result
+from raft_actors.peer.effect_runner import ENGINE_DAEMON, EffectRunner, Mailbox, Queues, result
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import ApplicationLink, Transport
+from raft_actors.peer.environment import ApplicationLink, Ports, Transport
+from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.slice_server import SliceServer
 from raft_actors.peer.snapshots import SaveAnswer
@@ -60,83 +66,42 @@ FOLLOWERS_POLL_MS: Final = 10
 """Time between two checks by `await_followers`."""
 
 
-class Gauges(TypedDict, total=False):
-    """Metrics of a peer's threads."""
-
-    stall_ms_max: float
-    calls_open: int
-    log_syncs: int
-    """Number of write groups synced to the log since the process started."""
-    log_sync_s: float
-    """Total seconds spent on those write groups."""
-    dropped: dict[str, int]
-    """Messages from outside that were not obeyed, by reason."""
-
-
 class Runtime:
-    """A running peer with its threads. `failed(why, failure)` is called at most a few times, from any thread."""
+    """A running peer: its engine, and the daemon threads around it."""
 
     def __init__(
         self,
+        create_engine: Callable[[Clock, Ports], PeerEngine],
         *,
-        state: State,
         genesis: Genesis,
         config: RaftConfig,
-        rng: random.Random,
         storage: Storage,
         transport: Transport,
-        note: Note,
+        write_watch: WriteWatch,
+        finish_sync: Callable[[float], None],
+        journal: EventJournal,
         failed: Callable[[str, BaseException | None], None],
-        trace: Callable[[str], None] | None = None,
-        node: str = "localhost",
-        check_every_event: bool = False,
-        archive_uri: str | None = None,
-        is_pending: bool = False,
-        superseded: str | None = None,
-        write_watch: WriteWatch | None = None,
-        finish_sync: Callable[[float], None] = lambda began_s: None,
-        has_user_class: bool = False,
     ) -> None:
-        """`archive_uri`: the path of the group's archive, if any. `is_pending`: the group is not yet known to be
-        restorable from there. `superseded`: why the archive is another cluster's now, if the DEPOSED file says so."""
+        """`write_watch` and `finish_sync` are for the `Disk`. `failed(why, failure)` is called at most a few times,
+        from any thread."""
         self._config = config
         self._clock = clock = MonotonicClock()
         self._transport = transport
         self._failed = failed
         self._queues = queues = Queues(self._daemon_died)
-        self._note = note
+        self._note = journal.note
         self._stalls = StallGauge()
         self._timers = timers = PeerTimers(config, time.monotonic())
-        ports = EffectRunner(queues, timers, transport, genesis, note, lambda why: failed(why, None), trace)
-        self.engine = PeerEngine(
-            state=state,
-            genesis=genesis,
-            config=config,
-            clock=clock,
-            rng=rng,
-            ports=ports,
-            log_bytes=storage.log_bytes,
-            node=node,
-            check_every_event=check_every_event,
-            archive_uri=archive_uri,
-            is_pending=is_pending,
-            has_user_class=has_user_class,
-        )
-        if self.engine.archive is not None and superseded is not None:
-            self.engine.archive.supersede(superseded)
+        trace = journal.trace if journal.is_tracing else None
+        ports = EffectRunner(queues, timers, transport, genesis, journal.note, lambda why: failed(why, None), trace)
+        self.engine = create_engine(clock, ports)
         self.uploader_sleep = queues.uploader
         self._slices = SliceServer(
             storage, genesis, config, clock, queue_job=queues.inbox.put, run_job=self.run, failed=failed
         )
         self._queues.inbox.begin(self.engine)
-        self._disk = disk = Disk(
-            storage,
-            self._queues,
-            self._slices.reader,
-            write_watch or WriteWatch(),
-            finish_sync,
-            idle_mark_ms=config.idle_mark_ms,
-        )
+        disk = Disk(storage, queues, self._slices.reader, write_watch, finish_sync, idle_mark_ms=config.idle_mark_ms)
+        self._disk = disk
         writers = (
             Daemon("disk", disk.run_disk_daemon, self._daemon_died, queues.disk.wake),
             Daemon("snapshot", disk.run_snapshot_daemon, self._daemon_died, lambda: queues.files.put(None)),
@@ -181,7 +146,68 @@ class Runtime:
         self._transport.close()
         return failures
 
-    # -- called by handler threads ------------------------------------------------------------------------------------
+    # -- the engine daemon and the timers ------------------------------------------------------------------------------
+
+    def _run_engine(self, stop: threading.Event) -> None:
+        """Run the engine daemon: do the jobs that other threads leave in the inbox, and tick the engine."""
+        inbox = self._queues.inbox
+        while not stop.is_set():
+            inbox.wait(max(0.0, self._timers.tick_at_s - time.monotonic()))
+            inbox.work(TICK_S, self._tick_if_due)
+        inbox.close(TICK_S)
+
+    def _tick_if_due(self, engine: PeerEngine) -> None:
+        now_s = time.monotonic()
+        if now_s >= self._timers.tick_at_s:
+            if (stall := self._stalls.check(self._timers.tick_at_s)).ms >= STALL_MS_MIN:
+                self._note(STALL, {"process": "peer", **stall._asdict()})
+            self._timers.begin_tick(now_s)
+            engine.tick()
+            freeze_what_lasts()
+
+    def _watch_deadlines(self, stop: threading.Event) -> None:
+        """Run the election timer daemon: queue the job of the engine's deadline, once, when that deadline passes.
+
+        The job checks the deadline again, because earlier jobs in the inbox may have moved it.
+        """
+        queued_deadline = None
+        with self._queues.timers:  # so that no notification is lost between the check and the wait
+            while not stop.is_set():
+                deadline = self.engine.deadline()
+                if deadline is None:
+                    self._queues.timers.wait()
+                    continue
+                at_ms, job = deadline
+                wait_s = (at_ms - self._clock.now_ms()) / 1000
+                if wait_s <= 0:
+                    if deadline != queued_deadline:
+                        self._queues.inbox.put(job)
+                    queued_deadline, wait_s = deadline, TICK_S
+                # A restarted election timer does not wake this thread, so look again before it can be due.
+                self._queues.timers.wait(min(wait_s, self._config.election_timeout_ms_min / 1000))
+
+    def _run_heartbeats(self, stop: threading.Event) -> None:
+        """Emit one event per heartbeat interval, for as long as the role needs them."""
+        state = self.engine.state
+        while not stop.is_set():
+            with self._queues.timers:
+                self._queues.timers.wait_for(lambda: needs_heartbeats(state) or stop.is_set())
+            if not stop.wait(self._timers.heartbeat_interval_s) and needs_heartbeats(state):
+                self._queues.inbox.put_and_work(PeerEngine.heartbeat_due)
+
+    def _watch_reads(self, stop: threading.Event) -> None:
+        """Abandon the reads that no majority confirmed in time."""
+        waiting = self._queues.waiting
+        while not stop.is_set():  # checked after `take_overdue`, which may have cleared the stop's wake-up
+            waiting.has_deadlines.wait()
+            if not stop.wait(self._timers.read_check_interval_s):
+                for read_id in waiting.take_overdue(self._clock.now_ms()):
+                    self._queues.inbox.put(partial(_abandon_read, self._queues, read_id))
+
+    def _daemon_died(self, name: str, failure: BaseException) -> None:
+        self._failed(f"{name}: {type(failure).__name__}: {failure}", failure)
+
+    # -- calls of other peers, in Ray's handler threads ----------------------------------------------------------------
 
     def receive(self, data: bytes) -> bytes | None:
         """Handle a peer's request, blocking the caller. Returns the encoded reply; None if rejected or timed out."""
@@ -243,6 +269,8 @@ class Runtime:
         except (CodecError, Malformed):
             self._queues.inbox.put(lambda engine: engine.dropped.update(["malformed"]))
             return None
+
+    # -- proposals, reads and the application --------------------------------------------------------------------------
 
     def propose(self, data: bytes, timeout_ms: int) -> application_messages.ProposeAnswer | None:
         """Propose one entry (Ruaft's `start`). None means an unknown outcome: the engine thread did not answer in
@@ -363,6 +391,8 @@ class Runtime:
         while (left_ms := deadline_ms - self._clock.now_ms()) > 0 and self.query(_has_lagging_follower, left_ms):
             time.sleep(min(FOLLOWERS_POLL_MS, left_ms) / 1000)
 
+    # -- access to the engine ------------------------------------------------------------------------------------------
+
     def run(self, job: Job) -> None:
         """Run `job` on the engine thread: in this thread if the engine's mutex is free, else later."""
         self._queues.inbox.put_and_work(job)
@@ -384,66 +414,18 @@ class Runtime:
             "dropped": dict(self.engine.dropped),
         }
 
-    # -- daemons ------------------------------------------------------------------------------------------------------
 
-    def _run_engine(self, stop: threading.Event) -> None:
-        """Run the engine daemon: do the jobs that other threads leave in the inbox, and tick the engine."""
-        inbox = self._queues.inbox
-        while not stop.is_set():
-            inbox.wait(max(0.0, self._timers.tick_at_s - time.monotonic()))
-            inbox.work(TICK_S, self._tick_if_due)
-        inbox.close(TICK_S)
+class Gauges(TypedDict, total=False):
+    """Metrics of a peer's threads."""
 
-    def _tick_if_due(self, engine: PeerEngine) -> None:
-        now_s = time.monotonic()
-        if now_s >= self._timers.tick_at_s:
-            if (stall := self._stalls.check(self._timers.tick_at_s)).ms >= STALL_MS_MIN:
-                self._note(STALL, {"process": "peer", **stall._asdict()})
-            self._timers.begin_tick(now_s)
-            engine.tick()
-            freeze_what_lasts()
-
-    def _watch_deadlines(self, stop: threading.Event) -> None:
-        """Run the election timer daemon: queue the job of the engine's deadline, once, when that deadline passes.
-
-        The job checks the deadline again, because earlier jobs in the inbox may have moved it.
-        """
-        queued_deadline = None
-        with self._queues.timers:  # so that no notification is lost between the check and the wait
-            while not stop.is_set():
-                deadline = self.engine.deadline()
-                if deadline is None:
-                    self._queues.timers.wait()
-                    continue
-                at_ms, job = deadline
-                wait_s = (at_ms - self._clock.now_ms()) / 1000
-                if wait_s <= 0:
-                    if deadline != queued_deadline:
-                        self._queues.inbox.put(job)
-                    queued_deadline, wait_s = deadline, TICK_S
-                # A restarted election timer does not wake this thread, so look again before it can be due.
-                self._queues.timers.wait(min(wait_s, self._config.election_timeout_ms_min / 1000))
-
-    def _run_heartbeats(self, stop: threading.Event) -> None:
-        """Emit one event per heartbeat interval, for as long as the role needs them."""
-        state = self.engine.state
-        while not stop.is_set():
-            with self._queues.timers:
-                self._queues.timers.wait_for(lambda: needs_heartbeats(state) or stop.is_set())
-            if not stop.wait(self._timers.heartbeat_interval_s) and needs_heartbeats(state):
-                self._queues.inbox.put_and_work(PeerEngine.heartbeat_due)
-
-    def _watch_reads(self, stop: threading.Event) -> None:
-        """Abandon the reads that no majority confirmed in time."""
-        waiting = self._queues.waiting
-        while not stop.is_set():  # checked after `take_overdue`, which may have cleared the stop's wake-up
-            waiting.has_deadlines.wait()
-            if not stop.wait(self._timers.read_check_interval_s):
-                for read_id in waiting.take_overdue(self._clock.now_ms()):
-                    self._queues.inbox.put(partial(_abandon_read, self._queues, read_id))
-
-    def _daemon_died(self, name: str, failure: BaseException) -> None:
-        self._failed(f"{name}: {type(failure).__name__}: {failure}", failure)
+    stall_ms_max: float
+    calls_open: int
+    log_syncs: int
+    """Number of write groups synced to the log since the process started."""
+    log_sync_s: float
+    """Total seconds spent on those write groups."""
+    dropped: dict[str, int]
+    """Messages from outside that were not obeyed, by reason."""
 
 
 def _has_lagging_follower(engine: PeerEngine) -> bool:

@@ -17,7 +17,10 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
+from raft_actors.peer.disk_faults import WriteWatch
+from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplyDone, Done, Fetched, SliceLost, Transport
+from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
@@ -198,13 +201,22 @@ def runtime_of(
         failed()
 
     runtime = Runtime(
-        state=state,
+        lambda clock, ports: PeerEngine(
+            state=state,
+            genesis=genesis,
+            config=config,
+            clock=clock,
+            rng=random.Random(number),
+            ports=ports,
+            log_bytes=storage.log_bytes,
+        ),
         genesis=genesis,
         config=config,
-        rng=random.Random(number),
         storage=storage,
         transport=transport,
-        note=lambda kind, details: None,
+        write_watch=WriteWatch(),
+        finish_sync=lambda began_s: None,
+        journal=EventJournal(GROUP, MemberId(number)),
         failed=fail,
     )
     return runtime, failures

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from raft_actors.core.types import MemberId
-from raft_actors.peer.status import KEPT_MAX, EventJournal
+from raft_actors.peer.event_journal import KEPT_MAX, EventJournal
 
 
 @pytest.fixture
