@@ -1,8 +1,8 @@
 """`Run`: a store's recorded activity as seven pandas dataframes, plus metadata. `load_run` returns it.
 
 The frames hold the clients' operations, the members' events, the injected faults, the RPCs, periodic samples of
-each member, and the calls and commits of durable actors.
-This file also works out whether the recording is incomplete (its *gaps*).
+each member, and the calls and commits of durable actors. The statistics are in stats/, beginning with the latencies in
+summary.py. This file only works out whether the recording is incomplete (its *gaps*).
 """
 
 from __future__ import annotations

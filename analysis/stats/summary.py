@@ -1,7 +1,8 @@
-"""Summarises the client operations of a recorded run in one table: counts, outcomes, throughput and latency quantiles.
+"""Computes the latency quantiles, the throughput and the outcomes of a recorded run's operations, in one table.
 
-For example, `summary(run, "op")` has one row per kind of operation, and `summary(run, "phase")` compares the operations
-during, after and away from injected faults. The other modules of analysis/stats share the quantile helpers.
+For example, `summary(run, "fault")` has a row for each set of faults, such as "drop request=0.05". It groups the rows
+of the dataframe `run.ops` (analysis/run.py) by that column, and `quantiles_by` ranks the `latency_ms` of each group.
+The p99 of 200 operations is the 198th smallest latency: nothing is interpolated.
 """
 
 from __future__ import annotations
@@ -33,12 +34,6 @@ from raft_actors.recording.schema import INT64_MAX, SETUP_CLIENT
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p95_ms": 0.95, "p99_ms": 0.99, "p99.9_ms": 0.999, "max_ms": 1.0}
 PHASES: Final = ("steady", "during", "after")
-PERIODS: Final = ("fault", "phase", "leader", "term")
-"""The columns of `ops` whose values divide a run into successive periods. Those of `op` or `client` overlap."""
-PAUSE_NS: Final = 1_000_000_000
-PAUSE_FACTOR: Final = 10
-"""A group's idle time is a *pause* if it is longer than `PAUSE_NS`, and longer than this many times the p90 of the
-intervals between the group's invocations. So a group whose operations are merely rare has no pauses."""
 
 
 @checked()
@@ -114,6 +109,31 @@ def summary(
     return table
 
 
+def quantiles_by(
+    values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
+) -> dict[str, Any]:
+    """Maps each quantile's name to an array with that quantile (nearest rank) of each group.
+
+    A quantile is NaN if its group has too few values, or if it is among the failures, whose values are infinite.
+
+    `groups` numbers each value's group, from 0. All groups are sorted at once, because sorting 25,000 groups one by one
+    takes minutes.
+    """
+    has_value = values.notna()
+    of_group, known = groups[has_value].to_numpy(), values[has_value].to_numpy(dtype="float64")
+    ordered = known[np.lexsort((known, of_group))]  # by group, and within a group by value
+    ordered[np.isinf(ordered)] = math.nan
+    sizes = np.bincount(of_group, minlength=group_count)
+    group_starts = np.cumsum(sizes) - sizes
+    by_name = {}
+    for name, share in quantiles.items():
+        ranks = rank(sizes, share).astype("int64")
+        by_name[name] = np.full(group_count, math.nan)
+        is_known = is_enough(sizes, share)
+        by_name[name][is_known] = ordered[(group_starts + ranks)[is_known]]
+    return by_name
+
+
 def _latencies(ops: pd.DataFrame, include_failed: bool | str) -> pd.Series[float]:
     if include_failed == "as_slowest":
         return ranked_latencies(ops)
@@ -131,6 +151,14 @@ def grouped_ops(source: object, by: str | Sequence[str], *columns: str) -> tuple
         attach_sets(ops := ops.copy(deep=False), source)
     by = columns_of(ops, by, "ops")
     return (ops.dropna(subset="fault") if "fault" in by else ops), by
+
+
+PERIODS: Final = ("fault", "phase", "leader", "term")
+"""The columns of `ops` whose values divide a run into successive periods. Those of `op` or `client` overlap."""
+PAUSE_NS: Final = 1_000_000_000
+PAUSE_FACTOR: Final = 10
+"""A group's idle time is a *pause* if it is longer than `PAUSE_NS`, and longer than this many times the p90 of the
+intervals between the group's invocations. So a group whose operations are merely rare has no pauses."""
 
 
 def _active_ns(ops: pd.DataFrame, by: Sequence[str], groups: Any, group_count: int) -> Any:
@@ -180,31 +208,6 @@ def _ends_of_failures(begin: pd.Series[int], end: pd.Series[int]) -> pd.Series[i
 def end_of(ops: pd.DataFrame) -> pd.Series[int]:
     """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
     return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
-
-
-def quantiles_by(
-    values: pd.Series[Any], groups: pd.Series[int], group_count: int, quantiles: Mapping[str, float] = QUANTILES
-) -> dict[str, Any]:
-    """Maps each quantile's name to an array with that quantile (nearest rank) of each group.
-
-    A quantile is NaN if its group has too few values, or if it is among the failures, whose values are infinite.
-
-    `groups` numbers each value's group, from 0. All groups are sorted at once, because sorting 25,000 groups one by one
-    takes minutes.
-    """
-    has_value = values.notna()
-    of_group, known = groups[has_value].to_numpy(), values[has_value].to_numpy(dtype="float64")
-    ordered = known[np.lexsort((known, of_group))]  # by group, and within a group by value
-    ordered[np.isinf(ordered)] = math.nan
-    sizes = np.bincount(of_group, minlength=group_count)
-    group_starts = np.cumsum(sizes) - sizes
-    by_name = {}
-    for name, share in quantiles.items():
-        ranks = rank(sizes, share).astype("int64")
-        by_name[name] = np.full(group_count, math.nan)
-        is_known = is_enough(sizes, share)
-        by_name[name][is_known] = ordered[(group_starts + ranks)[is_known]]
-    return by_name
 
 
 def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:

@@ -1,8 +1,14 @@
-"""`KVServer`: the Ray actor that holds one member's copy of the key-value store.
+"""`KVServer`: the Ray actor beside each Raft peer, which holds that member's copy of the keys.
 
-`StoreServer` (store_server.py) applies the entries that the member's Raft peer commits, and serves `kv.Client`. This
-class adds the methods `get`, `put`, `append` and `delete` for calling one server directly through its actor handle.
-Unlike a client, those methods do not look for the leader.
+For example, a `kv.Client` sends a put to the leader's server:
+
+1. `ApplicationServer.submit` (raft_actors/application/server.py) proposes the command to the peer, as a log entry.
+2. When a majority has the entry on disk, each member's peer sends it to its server's `apply_entries`.
+3. `KVMachine._put` (machine.py) writes the key. The leader's server then answers the client with the new version.
+
+The actor inherits `submit` and `query`, and leaves its decisions to `StoreServer` (store_server.py), which a simulation
+runs too. The methods `get`, `put`, `append` and `delete` below take the same steps, for a caller with this actor's
+handle. Unlike a client, they do not look for the leader.
 """
 
 from __future__ import annotations
@@ -70,41 +76,7 @@ class KVServer(ApplicationActor):
     def __repr__(self) -> str:
         return f"KVServer({self._member})"
 
-    @staticmethod
-    def first_commands(succession: Succession | None) -> list[bytes]:
-        """Returns the `Skip` commands with which a store continues from an earlier state, as after a restore. They end
-        all leases, and raise the write number so that no version is used twice."""
-        if succession is None:
-            return [commands.encode_skip(time.time_ns() // 1000, from_a_state=True)]
-        pause_ms = commands.PAUSE_MS if succession.has_survivors else 0
-        return commands.encode_skips_beyond(succession.floor_us, succession.generations, pause_ms=pause_ms)
-
-    @staticmethod
-    def hosts_own_class() -> bool:
-        return False
-
-    @staticmethod
-    def fixed_settings(settings: bytes) -> bytes:
-        """Returns the part of the settings that must be the same at every start of the store.
-
-        That leaves out the release that created the store. It also leaves out the quota, which is replicated state: the
-        quota that is passed to a start takes effect only when the store is created.
-        """
-        try:
-            decoded = application_settings.decode_settings(settings)
-            limits = without_quota(decode_settings(decoded.machine))
-        except (ConfigError, Malformed, IncompatibleVersion):  # not a store of this version: they differ anyway
-            return settings
-        return application_settings.encode_settings(replace(decoded, machine=encode_settings(limits)))
-
-    @staticmethod
-    def check_settings(settings: bytes) -> None:
-        with contextlib.suppress(ConfigError, Malformed):  # not a store at all, which its members will say
-            decode_genesis_settings(settings)
-
-    async def watch(self, *data: bytes) -> bytes:
-        """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
-        return await self._server.await_reply(self._server.watch, b"".join(data))
+    # -- keys and values -----------------------------------------------------------------------------------------------
 
     async def get(self, key: str, default: Any = None, consistency: Consistency = "linearizable") -> Any:
         """The value of `key` as this member sees it, or `default`."""
@@ -129,6 +101,12 @@ class KVServer(ApplicationActor):
     async def delete(self, key: str, if_version: int | None = None) -> bool:
         """Deletes the key, if this member leads. Returns whether the key existed."""
         return await self._one_change(self._requests.delete(key, if_version))
+
+    async def watch(self, *data: bytes) -> bytes:
+        """Returns the changes since the caller's position (change_log.py). Waits a few seconds at most for one."""
+        return await self._server.await_reply(self._server.watch, b"".join(data))
+
+    # -- one attempt of a direct call ----------------------------------------------------------------------------------
 
     @property
     def _requests(self) -> Requests:
@@ -192,3 +170,37 @@ class KVServer(ApplicationActor):
                 return OperationError(
                     f"{me} rejected the operation, and nothing happened ({type(answer).__name__}): try again later"
                 )
+
+    # -- hooks for starting and restoring the store --------------------------------------------------------------------
+
+    @staticmethod
+    def first_commands(succession: Succession | None) -> list[bytes]:
+        """Returns the `Skip` commands with which a store continues from an earlier state, as after a restore. They end
+        all leases, and raise the write number so that no version is used twice."""
+        if succession is None:
+            return [commands.encode_skip(time.time_ns() // 1000, from_a_state=True)]
+        pause_ms = commands.PAUSE_MS if succession.has_survivors else 0
+        return commands.encode_skips_beyond(succession.floor_us, succession.generations, pause_ms=pause_ms)
+
+    @staticmethod
+    def hosts_own_class() -> bool:
+        return False
+
+    @staticmethod
+    def fixed_settings(settings: bytes) -> bytes:
+        """Returns the part of the settings that must be the same at every start of the store.
+
+        That leaves out the release that created the store. It also leaves out the quota, which is replicated state: the
+        quota that is passed to a start takes effect only when the store is created.
+        """
+        try:
+            decoded = application_settings.decode_settings(settings)
+            limits = without_quota(decode_settings(decoded.machine))
+        except (ConfigError, Malformed, IncompatibleVersion):  # not a store of this version: they differ anyway
+            return settings
+        return application_settings.encode_settings(replace(decoded, machine=encode_settings(limits)))
+
+    @staticmethod
+    def check_settings(settings: bytes) -> None:
+        with contextlib.suppress(ConfigError, Malformed):  # not a store at all, which its members will say
+            decode_genesis_settings(settings)

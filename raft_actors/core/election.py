@@ -1,4 +1,4 @@
-"""Leader election: when a peer campaigns, when it grants a vote, and when an election ends.
+"""Leader election: when a peer grants a vote, when it campaigns, and when an election ends.
 
 Implements Raft §5.2 and §5.4.1 with three extensions from the dissertation. *Pre-vote* (§9.6): poll the voters before
 raising the term. *Stickiness* (§4.2.3): reject pre-votes while a leader is heard. *Check quorum* (§6.2): a leader that
@@ -33,10 +33,60 @@ from raft_actors.core.roles import adopt_term, become_follower, change_role, res
 from raft_actors.core.state import KnownLeader, Leading, State, per_voter
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Role, RpcId, Term
 
+# -- granting a vote ---------------------------------------------------------------------------------------------------
+
+
+def handle_request_vote(
+    state: State, candidate: DirectoryId, request: RequestVote, out: list[Effect]
+) -> RequestVoteReply:
+    """ "If votedFor is null or candidateId, and candidate's log is at least as up-to-date [...], grant vote" (Fig. 2).
+
+    The reply waits for the vote to be durable. `candidate` is the id of the candidate's data directory, so a member
+    whose disk was wiped is another candidate.
+
+    There is no stickiness here: a candidate has won its pre-vote, or its leader hands over to it (transfer.py).
+    Learners answer too: a candidate may know of our promotion before we do. A repeated request gets the same vote
+    again, but does not restart the election timer: a candidate that does not hear our answers would keep us from
+    campaigning.
+    """
+    if request.term > state.current_term:
+        adopt_term(state, request.term, out)
+    granted = (
+        request.term == state.current_term
+        and state.voted_for in (None, candidate)
+        and at_least_as_up_to_date(request.last_entry, state.log.last)
+    )
+    if granted and state.voted_for is None:
+        state.voted_for = candidate
+        persist_hard_state(state, out)
+        restart_election_timer(state, out)
+    return RequestVoteReply(term=state.current_term, vote_granted=granted)
+
 
 def at_least_as_up_to_date(candidate_last: EntryId, voter_last: EntryId) -> bool:
     """Raft §5.4.1: the later term wins, then the longer log. `EntryId` is ordered so."""
     return candidate_last >= voter_last
+
+
+def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply:
+    """Say whether the sender would get our vote. Changes no term, vote or timer (dissertation §9.6)."""
+    granted = (
+        request.term >= state.current_term
+        and at_least_as_up_to_date(request.last_entry, state.log.last)
+        and not _hears_leader(state, now_ms)
+    )
+    return PreVoteReply(term=state.current_term, vote_granted=granted, campaign=request.campaign)
+
+
+def _hears_leader(state: State, now_ms: int) -> bool:
+    """Stickiness (dissertation §4.2.3): a leader of our own term was heard within the minimum election timeout.
+
+    A leader counts as hearing itself until check quorum makes it step down. If a leader granted pre-votes, two members
+    could depose each other in turn.
+    """
+    if state.role is Role.LEADER:
+        return True
+    return state.last_heard_ms is not None and now_ms - state.last_heard_ms < state.settings.election_timeout_ms_min
 
 
 # -- campaigns -------------------------------------------------------------------------------------------------------
@@ -162,55 +212,7 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
     broadcast(state, state.leading, now_ms, out)
 
 
-# -- requests --------------------------------------------------------------------------------------------------------
-
-
-def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply:
-    """Say whether the sender would get our vote. Changes no term, vote or timer (dissertation §9.6)."""
-    granted = (
-        request.term >= state.current_term
-        and at_least_as_up_to_date(request.last_entry, state.log.last)
-        and not _hears_leader(state, now_ms)
-    )
-    return PreVoteReply(term=state.current_term, vote_granted=granted, campaign=request.campaign)
-
-
-def _hears_leader(state: State, now_ms: int) -> bool:
-    """Stickiness (dissertation §4.2.3): a leader of our own term was heard within the minimum election timeout.
-
-    A leader counts as hearing itself until check quorum makes it step down. If a leader granted pre-votes, two members
-    could depose each other in turn.
-    """
-    if state.role is Role.LEADER:
-        return True
-    return state.last_heard_ms is not None and now_ms - state.last_heard_ms < state.settings.election_timeout_ms_min
-
-
-def handle_request_vote(
-    state: State, candidate: DirectoryId, request: RequestVote, out: list[Effect]
-) -> RequestVoteReply:
-    """ "If votedFor is null or candidateId, and candidate's log is at least as up-to-date [...], grant vote" (Fig. 2).
-
-    There is no stickiness here: a candidate has won its pre-vote, or its leader hands over to it (transfer.py).
-    The vote goes to a directory, and the reply waits for it to be durable. Learners answer too: a candidate may know
-    of our promotion before we do. A repeated request gets the same vote again, but does not restart the election timer:
-    a candidate that does not hear our answers would keep us from campaigning.
-    """
-    if request.term > state.current_term:
-        adopt_term(state, request.term, out)
-    granted = (
-        request.term == state.current_term
-        and state.voted_for in (None, candidate)
-        and at_least_as_up_to_date(request.last_entry, state.log.last)
-    )
-    if granted and state.voted_for is None:
-        state.voted_for = candidate
-        persist_hard_state(state, out)
-        restart_election_timer(state, out)
-    return RequestVoteReply(term=state.current_term, vote_granted=granted)
-
-
-# -- replies ---------------------------------------------------------------------------------------------------------
+# -- a candidate's replies ---------------------------------------------------------------------------------------------
 
 
 def handle_pre_vote_reply(
