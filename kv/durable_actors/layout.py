@@ -95,7 +95,8 @@ RESULTS: Final = "r/"
 LARGE_CALLS: Final = RESULTS + "large/"
 """The prefix of the pages of hashes that commit/large_calls.py writes. The prefix is under `RESULTS` because release
 1.0.0 would report an unknown path anywhere else as damage."""
-RESERVE: Final = "reserve"
+FALLBACK: Final = "reserve"
+"""The path of the *fallback key* (commit/remembered_calls.py)."""
 
 Changes: TypeAlias = dict[str, Any]
 """New values by path or by key. `MISSING` removes the key."""

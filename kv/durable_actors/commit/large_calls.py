@@ -30,8 +30,8 @@ def hash_of(call_id: str) -> bytes:
 
 def hashes_in(data: bytes) -> list[bytes]:
     """Splits a stored value into its hashes, and leaves out those that are all zeros. remembered_calls.py also uses
-    this for the *reserve*, the key with the hashes of calls for which a full store took no record. Releases 1.x padded
-    that key with zeros."""
+    this for the *fallback key*, which has the hashes of calls for which a full store took no record. Releases 1.x
+    padded that key with zeros."""
     hashes = [data[start : start + HASH_BYTES] for start in range(0, len(data), HASH_BYTES)]
     return [call_hash for call_hash in hashes if any(call_hash)]
 

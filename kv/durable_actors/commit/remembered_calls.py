@@ -11,7 +11,7 @@ A call is remembered in up to four places, all in the records' *subtree* (layout
     place                         holds                     used for                           bounded by
     a *record* (records.py)       the id and the ending     the usual case                     `keep_calls`
     separate keys                 the result                a result above 256 bytes           `keep_bytes`
-    the *reserve*, a single key   the hash of the id        a store too full for a record      `RESERVE_CALLS`
+    the *fallback key*            the hash of the id        a store too full for a record      `FALLBACK_HASHES_MAX`
     large_calls.py                the hash of the id        a result that Ray may rebuild      `keep_large_calls`
 
 A record is written in the same commit as its calls' changes. An ending's `data` is its encoded result, or None if the
@@ -41,7 +41,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, Changes
+from raft_actors.kv.durable_actors.layout import FALLBACK, LARGE_CALLS, RESULTS, Changes
 from raft_actors.kv.durable_actors.process.advice import warn_of_frequent_event
 from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -58,8 +58,8 @@ RECORD_CALLS_MAX: Final = 200
 """The most calls in one record. A commit with more calls writes several records."""
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so that a backlog of old records shrinks."""
-RESERVE_CALLS: Final = 1024
-"""The most hashes in the reserve. A further hash pushes out the oldest."""
+FALLBACK_HASHES_MAX: Final = 1024
+"""The most hashes in the fallback key. A further hash pushes out the oldest."""
 RECENT_S: Final = 600.0
 """A `once` id that is younger may well be repeated, so forgetting it deserves a warning."""
 
@@ -84,8 +84,8 @@ class RecordsUpdate:
     """The old records that the commit removes."""
     dropped_results: list[RecordedEnding] = field(default_factory=list)
     """The endings whose separately stored results the commit removes."""
-    reserve: dict[bytes, RecordedEnding] | None = None
-    """The new content of the reserve, if the endings go there instead of into records."""
+    fallback: dict[bytes, RecordedEnding] | None = None
+    """The new content of the fallback key, if the endings go there instead of into records."""
     is_for_full_store: bool = False
     """Whether `prepare_for_full_store` has made this update, so that no result is stored."""
     large_calls: Changes = field(default_factory=dict)
@@ -176,7 +176,7 @@ class RememberedCalls:
         self._uncounted_s = since_commit_s - inactive_s
         """By how much the loaded records are older than the actor's age says."""
         # All other paths are records, named by their serial numbers. The keys of large_calls.py are under `RESULTS`.
-        names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
+        names = sorted(path for path in stored if path != FALLBACK and not path.startswith(RESULTS))
         found = [self._decode(name, stored) for name in names]
         self._settings = settings
         self._last_number = 0
@@ -195,13 +195,13 @@ class RememberedCalls:
         self._separate_bytes = 0
         self._open_endings: dict[str, RecordedEnding] = {}
         """The partial endings of this instance's calls, by id. These calls are still open, and are never forgotten."""
-        self._reserve = {call_hash: RecordedEnding("returned") for call_hash in hashes_in(stored.get(RESERVE, b""))}
+        self._fallback = {call_hash: RecordedEnding("returned") for call_hash in hashes_in(stored.get(FALLBACK, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
         self._inline_bytes = inline_result_bytes()
-        self._unwritten_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
+        self._unwritten_large_hashes = deque(self._fallback, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
-        The next commit with a record adds them. A loaded reserve does not say which results were large, so all its
+        The next commit with a record adds them. A loaded fallback key does not say which results were large, so all its
         hashes count."""
         calls_max = self._KEEP_FACTOR * settings.keep_calls
         self._once_series = _Series(calls_max=calls_max)
@@ -212,7 +212,7 @@ class RememberedCalls:
         self._remember_loaded(found)
         self.repairs: Final = self._find_repairs(stored)
         """What the start has to write, by path: it removes results that no record uses, and the zeros with which
-        releases 1.x padded the reserve."""
+        releases 1.x padded the fallback key."""
 
     def _remember_loaded(self, found: list[CallsRecord]) -> None:
         """Takes the stored records, oldest first, and decides until which age each one stays."""
@@ -234,9 +234,9 @@ class RememberedCalls:
             is_result = path.startswith(RESULTS) and not path.startswith(LARGE_CALLS)
             if is_result and path not in used_paths:
                 repairs[path] = MISSING
-        unpadded_reserve = b"".join(self._reserve)
-        if stored.get(RESERVE, b"") != unpadded_reserve:
-            repairs[RESERVE] = unpadded_reserve or MISSING
+        unpadded_fallback = b"".join(self._fallback)
+        if stored.get(FALLBACK, b"") != unpadded_fallback:
+            repairs[FALLBACK] = unpadded_fallback or MISSING
         return repairs
 
     def _decode(self, name: str, stored: Mapping[str, Any]) -> CallsRecord:
@@ -258,11 +258,11 @@ class RememberedCalls:
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
-        # The reserve comes first. A `kv.resumable` call runs again if its retry finds a partial record. Suppose that
-        # such a call has committed a partial record, and has then ended in a full store. Only the reserve shows that
-        # the call must not run again.
-        if self._reserve:
-            found = self._reserve.get(hash_of(call_id))
+        # The fallback key comes first. A `kv.resumable` call runs again if its retry finds a partial record. Suppose
+        # that such a call has committed a partial record, and has then ended in a full store. Only the fallback key
+        # shows that the call must not run again.
+        if self._fallback:
+            found = self._fallback.get(hash_of(call_id))
             if found is not None:
                 return found
         found = self._endings.get(call_id)
@@ -376,25 +376,27 @@ class RememberedCalls:
                 update.changes[path] = MISSING
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
-        """Returns an update that takes little space: it only writes the ids' hashes into the reserve. If the calls are
-        too many, the update has records without results instead, because the reserve would soon push their hashes
-        out."""
+        """Returns an update that takes little space: it only writes the ids' hashes into the fallback key. If the calls
+        are too many, the update has records without results instead, because the fallback key would soon push their
+        hashes out."""
         without_results = {call_id: replace(ending, data=None) for call_id, ending in endings.items()}
         newest: dict[bytes, RecordedEnding] = {}
-        # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
-        # are not added: after a restart, their partial records say more than a hash does.
+        # Open calls that are in the fallback key become its newest entries, so they are not pushed out. The other open
+        # calls are not added: after a restart, their partial records say more than a hash does.
         for call_id, ending in self._open_endings.items():
-            if hash_of(call_id) in self._reserve:
+            if hash_of(call_id) in self._fallback:
                 newest[hash_of(call_id)] = ending
         # An open resumable call is left out. After a restart, a hash means a finished call, which would not be resumed.
         for call_id, ending in without_results.items():
             if not ending.is_resumable:
                 newest[hash_of(call_id)] = ending
-        if len(newest) > RESERVE_CALLS // 2:
+        if len(newest) > FALLBACK_HASHES_MAX // 2:
             return replace(self.prepare(without_results, now_s), is_for_full_store=True)
-        older = [(call_hash, ending) for call_hash, ending in self._reserve.items() if call_hash not in newest]
-        reserve = dict([*older, *newest.items()][-RESERVE_CALLS:])
-        return RecordsUpdate({RESERVE: b"".join(reserve) or MISSING}, endings, reserve=reserve, is_for_full_store=True)
+        older = [(call_hash, ending) for call_hash, ending in self._fallback.items() if call_hash not in newest]
+        fallback = dict([*older, *newest.items()][-FALLBACK_HASHES_MAX:])
+        return RecordsUpdate(
+            {FALLBACK: b"".join(fallback) or MISSING}, endings, fallback=fallback, is_for_full_store=True
+        )
 
     # -- after the commit ---------------------------------------------------------------------------------------------
 
@@ -413,8 +415,8 @@ class RememberedCalls:
             self._last_number = record.number
             self._keep(record, record.age_ms + 1000 * self._KEEP_S_MIN)
             self._index_endings(record)
-        if update.reserve is not None:  # the commit has written neither a record nor a key of `_large_calls`
-            self._reserve = update.reserve
+        if update.fallback is not None:  # the commit has written neither a record nor a key of `_large_calls`
+            self._fallback = update.fallback
             self._unwritten_large_hashes += self._hashes_of_large(update.endings)
         elif update.endings:  # `prepare` has included the unwritten hashes
             self._large_calls.apply(update.large_calls)
@@ -424,9 +426,9 @@ class RememberedCalls:
                 self._open_endings[call_id] = ending
             else:
                 self._open_endings.pop(call_id, None)
-            # `find` asks the reserve first, so the reserve must not hide a newer record of the same call.
-            if update.added and self._reserve and hash_of(call_id) in self._reserve:
-                self._reserve[hash_of(call_id)] = self._endings[call_id]
+            # `find` asks the fallback key first, so that key must not hide a newer record of the same call.
+            if update.added and self._fallback and hash_of(call_id) in self._fallback:
+                self._fallback[hash_of(call_id)] = self._endings[call_id]
 
     def warn_of_forgotten_ids(self, update: RecordsUpdate, class_name: str, now_s: float) -> None:
         """Warns if the update has removed the last trace of a recent `once` id. Call this after `apply`."""

@@ -432,13 +432,13 @@ class _Planner:
         # The targets of moves come last: once the other slots have nodes, a target may not need to share a machine.
         for member_id in sorted(self._unfilled(), key=lambda member_id: member_id in sources):
             if member_id in sources:
-                self._reserve(member_id, self._successor_home(sources[member_id]))
+                self._set_home(member_id, self._successor_home(sources[member_id]))
             else:
-                self._reserve(member_id, self._home_for_empty_slot(member_id))
+                self._set_home(member_id, self._home_for_empty_slot(member_id))
         for source in self._unmoved():
-            self._reserve(source, self._successor_home(source))
+            self._set_home(source, self._successor_home(source))
 
-    def _reserve(self, member_id: MemberId, node: RayNode | None) -> None:
+    def _set_home(self, member_id: MemberId, node: RayNode | None) -> None:
         if node is not None:
             self._homes[member_id] = node
 

@@ -191,8 +191,8 @@ class ExpiringCalls(RememberedCalls):
         return new._replace(number=last.number, endings=endings)
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
-        """Returns records without results. An ordinary durable actor writes a reserve instead: one key with the hashes
-        of its latest ids. An entity cannot, because a reserve never expires, and drops old ids without advancing the
+        """Returns records without results. An ordinary durable actor writes a fallback key instead, with the hashes
+        of its latest ids. An entity cannot, because that key never expires, and drops old ids without advancing the
         horizon."""
         bare = {call_id: replace(ending, data=None) for call_id, ending in endings.items()}
         return replace(self.prepare(bare, now_s), is_for_full_store=True)

@@ -15,7 +15,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.commit import large_calls, remembered_calls, staging
-from raft_actors.kv.durable_actors.layout import MANIFESTS, RESERVE, ActorKeys
+from raft_actors.kv.durable_actors.layout import FALLBACK, MANIFESTS, ActorKeys
 from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.server import keyspace
 from tests.support.kv import diffs
@@ -236,10 +236,10 @@ class TestTheOverdraft:
         with pytest.raises(kv.Interrupted):
             call("a", lambda: list(Draining().drain()))
 
-    def test_more_calls_than_the_reserve_takes_get_records(
+    def test_more_calls_than_the_fallback_key_takes_get_records(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(remembered_calls, "RESERVE_CALLS", 1)
+        monkeypatch.setattr(remembered_calls, "FALLBACK_HASHES_MAX", 1)
         depot = Depot()
         store.set_quota(1)
         call("a", depot.answer, MIB)
@@ -282,22 +282,22 @@ def test_a_small_state_takes_little_of_the_quota(store: kv.Client) -> None:
 
 
 @pytest.mark.parametrize("ids", [[], ["a"]])
-def test_a_start_reads_the_reserve_of_release_1_1_and_drops_the_padding(ids: list[str], store: kv.Client) -> None:
+def test_a_start_reads_the_fallback_key_of_release_1_1_and_drops_the_padding(ids: list[str], store: kv.Client) -> None:
     Depot()
     manifest, hashes = store.get(MANIFESTS + "it"), b"".join(map(large_calls.hash_of, ids))
-    reserve = ActorKeys("it").prefix(manifest["records_generation"]) + RESERVE
+    fallback = ActorKeys("it").prefix(manifest["records_generation"]) + FALLBACK
     old_manifest = manifest | {"format": 3, "replaced": ("-" * 32,) * 32}
-    unreserved(store).put_many({reserve: hashes.ljust(8192, b"\0"), MANIFESTS + "it": old_manifest})
+    unreserved(store).put_many({fallback: hashes.ljust(8192, b"\0"), MANIFESTS + "it": old_manifest})
     store.set_quota(1)
     for depot in (Depot() for _ in range(2)):
-        assert (store.get(reserve, b""), store.get(MANIFESTS + "it")) == (hashes, manifest)
+        assert (store.get(fallback, b""), store.get(MANIFESTS + "it")) == (hashes, manifest)
         for name in ids:
             with pytest.raises(kv.Interrupted):
                 call(name, depot.answer, 1)
 
 
-def test_the_reserve_forgets_its_oldest_ids(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remembered_calls, "RESERVE_CALLS", 2)
+def test_the_fallback_key_forgets_its_oldest_ids(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remembered_calls, "FALLBACK_HASHES_MAX", 2)
     depot = Depot()
     store.set_quota(1)
     assert [call(name, depot.answer, 1)[0] for name in "abca"] == [1, 2, 3, 4]

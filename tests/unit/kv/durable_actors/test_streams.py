@@ -298,7 +298,7 @@ def test_an_open_stream_is_never_forgotten(rig: DurableRig, stream: Opener) -> N
     for number in range(5):  # the stream's record expires, and is renewed
         call(str(number), feed.run, lambda self: self.log.append(0))
     rig.writes.append(full)
-    call("in the reserve", feed.run, lambda self: self.log.clear())
+    call("in the fallback key", feed.run, lambda self: self.log.clear())
     crash(rig, feed, items)
     feed = Feed()
     assert "stream" in live(feed).committer._remembered._endings
