@@ -9,6 +9,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,7 @@ from raft_actors.kv.cli.demo import VERDICTS
 from raft_actors.kv.cli.options import Common, say
 
 REPORT: Final = "report.html"
+PACKAGES: Final = ("pandas", "pyarrow", "matplotlib")
 WORST_FIRST: Final = (Judgement.ILLEGAL, Judgement.UNKNOWN, Judgement.OK)
 PLOTTED: Final = ("fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term")
 """The columns of `ops` that the figure of a sweep needs."""
@@ -32,11 +34,13 @@ step: Final = partial(demo_steps.step, command="benchmark")
 
 
 def require_analysis() -> None:
-    """Raises `ClickException` if a package is missing. That must show before the experiment, and not after it."""
-    try:
-        _ = analysis.write_report
-    except ImportError as missing:
-        raise click.ClickException(str(missing)) from missing
+    """Raises `ClickException` if a package is missing. That must show before the experiment, and not after it.
+
+    Imports nothing, so that the table does not wait for matplotlib, which only the report needs.
+    """
+    for name in PACKAGES:
+        if find_spec(name) is None:
+            raise click.ClickException(f"The analysis needs {name}: pip install {' '.join(PACKAGES)}.")
 
 
 def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> int:
@@ -90,8 +94,11 @@ def analyse_seed(experiment: Experiment, recorded: Recorded, seed: int, command:
     return SeedResults(seed, command, table, plotted, _count_failures(run), warnings, judgement, recorded.ineffective)
 
 
-def show_seeds(common: Common, experiment: Experiment, seeds: Sequence[SeedResults], command: str, folder: Path) -> int:
-    """Like `show_results`, for the median and the range of several seeds. The worst seed decides the exit code."""
+def show_seeds(
+    common: Common, experiment: Experiment, seeds: Sequence[SeedResults], planned: int, command: str, folder: Path
+) -> int:
+    """Like `show_results`, for the median and the range of several seeds. The worst seed decides the exit code, which
+    is 1 if there are fewer seeds than `planned`."""
     from raft_actors.analysis.plots.seeds_report import write_seeds_report  # noqa: PLC0415
     from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges  # noqa: PLC0415
 
@@ -103,7 +110,10 @@ def show_seeds(common: Common, experiment: Experiment, seeds: Sequence[SeedResul
         experiment.note,
         _failures(failed, count),
         *(f"Seed {each.seed}: {warning}" for each in seeds for warning in each.warnings),
+        *(f"Seed {each.seed}: {each.ineffective}" for each in seeds if each.ineffective is not None),
     ]
+    if missing := planned - len(seeds):
+        notes.insert(0, f"Warning: {missing} of the {planned} seeds did not end, and the worst may be among them.")
     worst = min(seeds, key=lambda each: WORST_FIRST.index(each.judgement))
     verdict = _verdict_of_seeds(seeds, worst)
     _explain(common, *notes, verdict)
@@ -114,7 +124,7 @@ def show_seeds(common: Common, experiment: Experiment, seeds: Sequence[SeedResul
     for each in seeds:
         if each.ineffective is not None:
             raise click.ClickException(f"With seed {each.seed}, {each.ineffective}")
-    return OF_JUDGEMENT[worst.judgement.value]
+    return 1 if missing else OF_JUDGEMENT[worst.judgement.value]
 
 
 def _verdict_of_seeds(seeds: Sequence[SeedResults], worst: SeedResults) -> str:

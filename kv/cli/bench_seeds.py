@@ -6,8 +6,10 @@ tasks reach this machine, and an interrupted seed leaves nothing in --record-dir
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
+import pickle
 import signal
 import sys
 import tempfile
@@ -15,7 +17,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import closing, contextmanager, redirect_stdout
+from contextlib import closing, contextmanager, redirect_stdout, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,6 +29,7 @@ from ray.exceptions import RayError, RayTaskError
 from raft_actors.analysis.wording import counted
 from raft_actors.cluster.nodes import supply_nodes
 from raft_actors.cluster.packages import with_packages
+from raft_actors.cluster.recorder import make_run_directory
 from raft_actors.failures import last_line
 from raft_actors.kv.cli.bench_faults import Experiment, Recorded, Setup
 from raft_actors.kv.cli.bench_results import SeedResults, analyse_seed, require_analysis, show_results, show_seeds
@@ -37,12 +40,13 @@ from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 from raft_actors.recording.files import replacing
-from raft_actors.recording.writer import new_run_directory
 from raft_actors.system import cpu_count
 
 SCRATCH_PREFIX: Final = "raft-kv-seeds-"
 CANCEL_S: Final = 10.0
 """Seconds that cancelled tasks get to delete their files. The end of the job would kill them."""
+YOUNG_OBJECTS_MAX: Final = 50_000
+"""The garbage collector's first threshold. With Python's own, it often scans objects that are about to be freed."""
 
 
 class _Seed(NamedTuple):
@@ -62,9 +66,20 @@ class _FinishedSeed(NamedTuple):
     results: SeedResults | None
 
 
+@contextmanager
+def _collecting_rarely() -> Iterator[None]:
+    before = gc.get_threshold()
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+
+
+@_collecting_rarely()
 def run_seeds(common: Common, setup: Setup, experiment: Experiment, count: int) -> int:
-    """Simulates `count` seeds from `setup.seed` on, and ends as `show_results` does. After Ctrl-C, shows the results of
-    the seeds that have ended."""
+    """Simulates `count` seeds from `setup.seed` on, and ends as `show_results` does. Ctrl-C or a seed's failure stops
+    the other seeds, and the results are then those of the seeds that have ended."""
     require_analysis()
     command = f"{setup.command} --simulate --seed"
     seeds = [
@@ -72,6 +87,15 @@ def run_seeds(common: Common, setup: Setup, experiment: Experiment, count: int) 
         for seed in range(setup.seed, setup.seed + count)
     ]
     folder, finished = _new_folder(setup.record_dir), list[_FinishedSeed]()
+
+    def show_finished() -> int:
+        if not finished:
+            return 1
+        if count == 1:
+            return show_results(common, experiment, Recorded(folder, True, finished[0].ineffective))
+        results = sorted((each.results for each in finished if each.results is not None), key=lambda each: each.seed)
+        return show_seeds(common, experiment, results, count, f"{command} {setup.seed} --seeds {count}", folder)
+
     try:
         with redirect_stdout(sys.stderr), showing_progress() as show, closing(_simulate_all(seeds, show)) as ending:
             for each in ending:
@@ -80,33 +104,36 @@ def run_seeds(common: Common, setup: Setup, experiment: Experiment, count: int) 
                 show(f"simulating: {len(finished)} of {counted(count, 'seed')} done")
     except KeyboardInterrupt:
         say(f"Interrupted after {len(finished)} of {counted(count, 'seed')}.")
+    except Exception:
+        with suppress(click.ClickException):  # the seed's failure is the one to report
+            show_finished()
+        raise
     finally:
         if not any(folder.iterdir()):
             folder.rmdir()
-    if not finished:
-        return 1
-    if count == 1:
-        return show_results(common, experiment, Recorded(folder, True, finished[0].ineffective))
-    results = sorted((each.results for each in finished if each.results is not None), key=lambda each: each.seed)
-    exit_code = show_seeds(common, experiment, results, f"{command} {setup.seed} --seeds {count}", folder)
-    return exit_code if len(finished) == count else 1
+    return show_finished()
 
 
 def _new_folder(record_dir: str) -> Path:
     """Creates the folder before the first seed runs, so that a wrong --record-dir shows at once."""
-    folder = new_run_directory(Path(record_dir).expanduser().absolute(), fresh_name("bench"))
-    try:
-        folder.mkdir(mode=0o700, parents=True)
-    except OSError as failure:
-        raise click.ClickException(f"Cannot create {folder} ({failure.strerror}). Give another --record-dir.") from None
-    return folder
+    with _writing_in(record_dir):
+        return make_run_directory(str(Path(record_dir).expanduser().absolute()), fresh_name("bench"))
 
 
 def _write_run(directory: Path, files: dict[str, bytes]) -> None:
-    directory.mkdir(mode=0o700, exist_ok=True)
-    for name, content in files.items():
-        with replacing(directory / name) as file:
-            file.write(content)
+    with _writing_in(directory):
+        directory.mkdir(mode=0o700, exist_ok=True)
+        for name, content in files.items():
+            with replacing(directory / name) as file:
+                file.write(content)
+
+
+@contextmanager
+def _writing_in(folder: str | Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise click.ClickException(f"Cannot write in {folder} ({error.strerror}). Give another --record-dir.") from None
 
 
 def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Generator[_FinishedSeed, None, None]:
@@ -124,12 +151,20 @@ def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Genera
 
 def _simulate_seed(seed: _Seed, scratch: str | None, show: Callable[[str], object] = str) -> _FinishedSeed:
     experiment, setup, is_alone = seed
-    with tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch) as directory:
+    with _collecting_rarely(), tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch) as directory:
         here = replace(setup, record_dir=directory)
         recorded = simulate_experiment(experiment, here, lambda text: show(f"simulating: seed {setup.seed}. {text}"))
         results = None if is_alone else analyse_seed(experiment, recorded, setup.seed, setup.command)
         files = {path.name: path.read_bytes() for path in recorded.path.iterdir()}
     return _FinishedSeed(setup.seed, files, recorded.ineffective, results)
+
+
+def _simulate_into_file(seed: _Seed, scratch: str) -> Path:
+    """Keeps a worker's answer short. The pool would wait forever for the rest of a long one, if the worker were killed
+    while it sends."""
+    path = Path(scratch, f"seed-{seed.setup.seed}.pickle")
+    path.write_bytes(pickle.dumps(_simulate_seed(seed, scratch)))
+    return path
 
 
 def _in_processes(seeds: Sequence[_Seed], processes: int) -> Iterator[_FinishedSeed]:
@@ -141,9 +176,11 @@ def _in_processes(seeds: Sequence[_Seed], processes: int) -> Iterator[_FinishedS
     ):
         try:
             with _ctrl_c_blocked():  # the workers inherit this, and so print no traceback for it
-                futures = as_completed([pool.submit(_simulate_seed, each, scratch) for each in seeds])
+                futures = as_completed([pool.submit(_simulate_into_file, each, scratch) for each in seeds])
             for future in futures:
-                yield future.result()
+                path = future.result()
+                yield pickle.loads(path.read_bytes())
+                path.unlink()
         except BrokenProcessPool as failure:
             raise click.ClickException(
                 "A process that simulated a seed has died, perhaps because the memory ran out. Shorten the experiment."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -90,8 +91,10 @@ def simulate_experiment(experiment: Experiment, setup: Setup, show: Callable[[st
             assert recorder.directory is not None, "the simulation has a record_dir"
             Records(recorder, None).record_event(COMMAND, line=setup.command)
             return conduct(experiment, setup, SimulatedBackend(simulation, show), recorder.directory)
-    except RaftActorsError as failure:
-        cause = str(failure).rstrip(".")
+    except Exception as failure:
+        if not isinstance(failure, RaftActorsError):
+            traceback.print_exception(failure)  # probably a bug, whose message alone says little
+        cause = str(failure).rstrip(".") or type(failure).__name__
         raise click.ClickException(
             f"Seed {setup.seed} failed: {cause}.\nTo repeat it, run: {setup.command}"
         ) from failure

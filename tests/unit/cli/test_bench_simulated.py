@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
+import select
 import signal
 import subprocess
 import sys
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import chdir
 from pathlib import Path
 from statistics import median
@@ -22,13 +25,16 @@ from click.testing import CliRunner, Result
 from raft_actors import analysis
 from raft_actors.analysis.plots import seeds_report
 from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
-from raft_actors.kv.cli import bench_faults, bench_seeds
+from raft_actors.cluster import recorder
+from raft_actors.kv.cli import bench_faults, bench_seeds, bench_simulated
 from raft_actors.kv.cli.main import cli
 from tests.support.analysis.runs import points_of
 from tests.support.kv.waiters import until
 from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.long
+
+TINY = "--drop 0 --seconds 0.1 --members 1"
 
 
 @pytest.fixture(autouse=True)
@@ -98,6 +104,63 @@ def test_a_seed_that_fails_is_named_and_leaves_no_run(tmp_path: Path, monkeypatc
     result = bench("bench --simulate --seed 3 --drop 0 --members 1", tmp_path, exit_code=1)
     assert "Seed 3 failed: while waiting for a whole store, before step 1, the store was not whole" in result.stderr
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("stop", "printed"),
+    [
+        (KeyboardInterrupt(), "Interrupted after 1 of 3 seeds"),
+        (AssertionError("a bug"), "Seed 1 failed: a bug.\nTo repeat it, run: raft-kv bench --seconds 0.1 --drop 0"),
+    ],
+    ids=["Ctrl-C", "a failure"],
+)
+@pytest.mark.usefixtures("figures")
+def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong(
+    stop: BaseException, printed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def conduct(experiment: bench_faults.Experiment, setup: bench_faults.Setup, *rest: Any) -> bench_faults.Recorded:
+        if setup.seed == 1:
+            raise stop
+        return bench_faults.conduct(experiment, setup, *rest)._replace(ineffective="f1 had no effect")
+
+    monkeypatch.setattr(bench_simulated, "conduct", conduct)
+    result = bench(f"bench --simulate --seeds 3 {TINY}", tmp_path, exit_code=1)
+    assert printed in result.stderr
+    assert [row["count"] for row in json.loads(result.stdout)] == [5]
+    report = next(tmp_path.glob("*/report.html")).read_text()
+    assert "2 of the 3 seeds did not end" in report
+    assert "Seed 0: f1 had no effect" in report
+
+
+@pytest.mark.usefixtures("figures")
+def test_a_worker_answers_in_one_write_which_its_death_cannot_cut_short(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    futures: list[Future[Any]] = []
+
+    class Pool(ThreadPoolExecutor):
+        def submit(self, *arguments: Any, **options: Any) -> Future[Any]:
+            futures.append(super().submit(*arguments, **options))
+            return futures[-1]
+
+    monkeypatch.setattr(bench_seeds, "cpu_count", lambda: 2)
+    monkeypatch.setattr(bench_seeds, "ProcessPoolExecutor", lambda *_, **__: Pool(1))
+    bench(f"bench --simulate --seeds 2 {TINY}", tmp_path)
+    assert [len(pickle.dumps(future.result())) < select.PIPE_BUF for future in futures] == [True, True]
+    assert len(list(tmp_path.glob("*/seed-*/meta.json"))) == 2
+
+
+def test_a_record_dir_of_another_user_is_rejected_as_on_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorder, "foreign_part", lambda _, path: "It belongs to eve" if "of-eve" in path else None)
+    result = bench(f"bench --simulate {TINY}", tmp_path / "of-eve", exit_code=1)
+    assert "It belongs to eve, who could read or replace the recorded run" in result.stderr
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_missing_package_shows_before_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    result = bench(f"bench --simulate {TINY}", tmp_path, exit_code=1)
+    assert result.stderr == "Error: The analysis needs matplotlib: pip install pandas pyarrow matplotlib.\n"
 
 
 def test_a_percentile_among_the_failures_is_the_top_of_its_range() -> None:
