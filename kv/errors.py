@@ -17,6 +17,7 @@ import queue
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
+from raft_actors._exports import lazy_exports
 from raft_actors.errors import AlreadyExists as AlreadyExists
 from raft_actors.errors import ArchiveDamaged as ArchiveDamaged
 from raft_actors.errors import ArchiveInUse as ArchiveInUse
@@ -50,10 +51,13 @@ from raft_actors.errors import Superseded as Superseded
 from raft_actors.errors import Timeout as Timeout
 from raft_actors.errors import UnknownStore as UnknownStore
 from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
-from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
-from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
-from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
-from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
+
+# These names are imported on first use, so that the store loads without durable actors.
+if TYPE_CHECKING:
+    from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
+    from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
+    from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
+    from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
 
 HALF_CHARACTER: Final = (
     "half a character (a lone surrogate), which UTF-8 cannot encode: remove the surrogate, or use the text's bytes"
@@ -206,7 +210,9 @@ class UseAio(OperationError):
 
 
 if not TYPE_CHECKING:  # type checkers cannot read a computed `__all__`
-    __all__ = [name for name, x in sorted(globals().items()) if isinstance(x, type) and issubclass(x, Exception)]
+    __getattr__, _, _imported = lazy_exports(globals())
+    _defined = [name for name, x in globals().items() if isinstance(x, type) and issubclass(x, Exception)]
+    __all__ = sorted({*_imported, *_defined})  # noqa: PLE0605 - it is a list
 
     def __dir__() -> list[str]:
         return __all__

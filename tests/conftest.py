@@ -50,7 +50,9 @@ QUICK_FILES = {
     "unit/faults": "*",
     "unit/faults/model": "plan profiles",
     "unit/kv": "aio backup bad_input client consistency errors expiry prefixes quota release_data timeouts waiting",
-    "unit/kv/durable_actors": "copying entities entity_frames lists messages once resumable state write_behind",
+    "unit/kv/durable_actors": (
+        "commands copying entities entity_frames lists messages once resumable state survival write_behind"
+    ),
     "unit/kv/recipes": "counters elections handles leases locks peek queues rate_limiters transactions watch",
     "unit/optuna": "*",
     "unit/serve": "autoscaling batches consumer tasks",

@@ -4,7 +4,7 @@
 
 1. Start a store that records its run, and load the test data (demo_setup.py).
 2. Drop some calls, and then kill the leader, while clients read and write (`_work_through_faults`).
-3. Kill a durable actor during its calls (demo_actor.py).
+3. Run the step of each plugin (plugins.py), which kills a durable actor during its calls.
 4. Restart the store, and kill a worker that holds a job (demo_jobs.py).
 5. On a cluster of one machine, delete the store's data and restore it from the archive (demo_loss.py).
 6. Read all data back, and check the recorded run for linearizability.
@@ -40,7 +40,6 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.command_line import FOLDER, Number
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.faults.control import Faults
-from raft_actors.kv.cli.demo_actor import run_tickets
 from raft_actors.kv.cli.demo_drops import DROP_SHARE, connect_injector, cost_of_drops
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
@@ -60,6 +59,7 @@ from raft_actors.kv.cli.demo_setup import (
 )
 from raft_actors.kv.cli.demo_steps import STALL_S, results_of, step
 from raft_actors.kv.cli.options import say
+from raft_actors.kv.cli.plugins import plugins
 from raft_actors.kv.cli.top import live_screen, screen
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
@@ -207,8 +207,10 @@ def run_demo(
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
             drops = _work_through_faults(name, connecting, workers, seconds, run_ns / 1e9)
-        with step("killing a durable actor"):
-            tickets = run_tickets(store)
+        outcomes = []
+        for plugin in plugins():
+            with step(plugin.demo_title):
+                outcomes.append(plugin.demo_step(store))
         with step("shutting the store down"):
             say("Shutting down all members, and restarting them on the same data.")
             store.close()
@@ -217,7 +219,7 @@ def run_demo(
             folder = folder_for_the_archive(data_dir)
             store = start(storage_path=folder)
         with step("killing a worker that holds a job"):
-            jobs = run_jobs(store)
+            outcomes.insert(0, run_jobs(store))
         if folder is not None:
             with step("deleting the store's data"):
                 store.flush(timeout_s=STALL_S)
@@ -232,14 +234,14 @@ def run_demo(
                 store = start(storage_path=folder, archive=take_over)
         with step("reading the data back"):
             say("Reading all data back.")
-            faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
+            faults = [*faults_of(store, words, workers), *(fault for each in outcomes for fault in each.faults())]
         with step("cleaning up"):
             store.close()
             kv.shutdown(name, flush=False)
             stack.close()
     with step("analysing the recorded run"):
         has_no_violation = show_run(run_path)
-    click.echo(f"\n{drops}\n{jobs}\n{tickets}")
+    click.echo("\n".join(["", drops, *map(str, outcomes)]))
     return max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
 
 

@@ -9,6 +9,7 @@ import os
 import re
 import signal
 from collections import deque
+from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
@@ -23,15 +24,19 @@ from raft_actors.network.priority import with_priority
 from raft_actors.network.ray_internals import reports_hidden
 
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
-RETRY_REPORT: Final = re.compile(r"Task Tickets\.take failed\. There are \w+ retries remaining")
-"""Matches Ray's report about each call that was in flight when the durable actor was killed (demo_actor.py)."""
+RETRY_REPORT: Final = re.compile(r"Task (\S+) failed\. There are \w+ retries remaining")
 
 _killed_pids: Final[deque[int]] = deque(maxlen=100)
 """The ids of the processes that were killed most recently. Ray reports a kill within seconds."""
+_failed_tasks: Final[set[str]] = set()
+"""The names of the tasks that were running in those processes."""
 
 
-def kill_process(pid: int, node: str) -> None:
-    """Sends SIGKILL: directly if `node` is this node's address, else from a task there. Raises ProcessLookupError."""
+def kill_process(pid: int, node: str, *, tasks: Iterable[str] = ()) -> None:
+    """Sends SIGKILL: directly if `node` is this node's address, else from a task there. Raises ProcessLookupError.
+
+    `tasks`: the names of the process's running tasks, whose retries Ray would report."""
+    _failed_tasks.update(tasks)
     _killed_pids.append(pid)
     if node == ray.util.get_node_ip_address():
         _kill_here(pid)
@@ -54,5 +59,6 @@ def own_kills_unreported() -> AbstractContextManager[None]:
 
 
 def _is_expected(report: str) -> bool:
-    death = DEATH_REPORT.search(report)
-    return (death is not None and int(death[1]) in _killed_pids) or RETRY_REPORT.search(report) is not None
+    if (death := DEATH_REPORT.search(report)) and int(death[1]) in _killed_pids:
+        return True
+    return (retry := RETRY_REPORT.search(report)) is not None and retry[1] in _failed_tasks

@@ -46,7 +46,7 @@ from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
-from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
+from raft_actors.kv.cli.plugins import Plugin, plugins
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
@@ -114,6 +114,7 @@ class Findings:
 
 def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     """Runs all checks once, within `timeout_s`. If the group is not running, the checks of its members are skipped."""
+    added = plugins()  # first, because importing them takes time, and adds their abilities to `ABILITIES`
     step_s = STEP_SHARE * timeout_s
     deadline_s = time.monotonic() + timeout_s
     found = Findings(
@@ -128,7 +129,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
         _examine_members(found, live_nodes(), step_s)
     if found.runs and found.knows_data_dir:  # a silent keeper is not waited for again
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
-    _examine_durable_actors(found, step_s)
+    _examine_plugins(found, added, step_s)
     reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
     _examine_nodes(found, reports, _left_s(deadline_s))
     found.data = [
@@ -182,14 +183,11 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
     found.has_own_class = runs_own_class(options)
 
 
-def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
+def _examine_plugins(found: Findings, added: Sequence[Plugin], timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
-    with suppress(UnsupportedEnvironment):  # `_examine_ray` has reported it
-        problems, risks = start_findings(found.group, timeout_s)
-        found.problems += problems
-        found.risks += risks
-    if not found.has_own_class and any(row["role"] == "leader" for row in found.members):
-        problems, risks = stored_findings(found.group, _left_s(deadline_s))
+    has_keys = not found.has_own_class and any(row["role"] == "leader" for row in found.members)
+    for plugin in added:
+        problems, risks = plugin.examine(found.group, has_keys, _left_s(deadline_s))
         found.problems += problems
         found.risks += risks
 

@@ -32,16 +32,16 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.admin.backup import ExpiringKey, QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.render import CodeRejected, json_text, read_json, to_json_types
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
-from raft_actors.kv.durable_actors.layout import DURABLE
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.names import NameKind, check_settings
 from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
+from raft_actors.recording.schema import DURABLE_KEYS
 
 INPUT_FORMATS: Final = ("csv", "json", "jsonl")
 SUFFIXES: Final = {".csv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
-UNPICKLED_PREFIXES: Final = (DURABLE, "serve/records/", "serve/tasks/")
+UNPICKLED_PREFIXES: Final = (DURABLE_KEYS, "serve/records/", "serve/tasks/")
 """Durable actors and Serve's tasks keep pickles under these prefixes, inside values that look like plain data."""
 
 LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST

@@ -37,14 +37,13 @@ from raft_actors.kv.cli.input_files import (
     input_format_of,
 )
 from raft_actors.kv.cli.options import Common, command_options, say, stdin, storage_option
+from raft_actors.kv.cli.plugins import plugins
 from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, CodeRejected, pages_text, row_text, to_json_types
-from raft_actors.kv.cli.state_conflicts import require_no_other_state
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.collection_keys import PLANS
-from raft_actors.kv.durable_actors.layout import DURABLE
 from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import key_ttl_ms
+from raft_actors.recording.schema import DURABLE_KEYS
 
 # -- batches of puts --------------------------------------------------------------------------------------------------
 
@@ -361,15 +360,24 @@ def load(
         say(f"{name}: {reading.understood}")
         timeout_s = common.timeout or LOAD_TIMEOUT_S
         store = None if dry_run else stack.enter_context(common.store())
-        kept_plans: set[str] = set()
+        left_out: set[str] = set()
         if store is not None and reading.is_dump:
             # A store without durable states has none that could be mixed, and then a trusted dump is read only once.
-            if not reading.is_trusted or store.scan(DURABLE, limit=1, timeout_s=timeout_s):
+            if not reading.is_trusted or store.scan(DURABLE_KEYS, limit=1, timeout_s=timeout_s):
                 whole = stack.enter_context(_rewound(source, reading.first_line))
                 start = whole.tell()
-                kept_plans = _check_dump(store, InputFile(whole, layout, name), timeout_s)
-                whole.seek(start)
-                reading = InputFile(whole, layout, name)
+
+                def read_again() -> InputFile:
+                    whole.seek(start)
+                    return InputFile(whole, layout, name)
+
+                if reading.is_trusted:
+                    for plugin in plugins():
+                        keys = (item for item in read_again() if not isinstance(item.key, QueueName | SettingsName))
+                        left_out |= plugin.check_dump(store, keys, timeout_s)
+                else:
+                    _require_no_code(read_again())
+                reading = read_again()
             if reading.is_trusted:
                 store = store._unreserved()
         stack.callback(_warn, reading)  # also after a failure: the lines before it are in the store
@@ -380,9 +388,9 @@ def load(
             text = "".join(pages_text([shown], common.format, ("key", "value"), CELL_CHARACTERS_MAX))
         else:
             with _progress(source, name) as advance:
-                items = (item for item in reading if item.key not in kept_plans)
+                items = (item for item in reading if item.key not in left_out)
                 put_all(store, items, timeout_s=timeout_s, written=advance)
-            text = row_text({"file": file, "written": len(reading.keys - kept_plans)}, common.format) + "\n"
+            text = row_text({"file": file, "written": len(reading.keys - left_out)}, common.format) + "\n"
     if dry_run and reading.count + reading.queued_count > SHOWN_MAX:
         say(f"Only the first {SHOWN_MAX} are shown.")
     if reading.queued_count:
@@ -394,21 +402,14 @@ def load(
     click.echo(text, nl=False)
 
 
-def _check_dump(store: Client, dump: InputFile, timeout_s: float) -> set[str]:
-    """Reads the whole dump before anything is written. Returns the keys that the load must leave out.
-
-    Raises `BadLine` if the dump needs --allow-pickle. If that showed only in mid-load, the repeat with the option would
-    enqueue the earlier queue items twice. Raises `Conflict` if the load would mix two moments of a durable state."""
-    if dump.is_trusted:
-        require_no_other_state(store, dump, timeout_s)
-        # A collection's plan names its hosts. With the file's plan, the running hosts would end.
-        return {key for key, _ in store.scan_iter(PLANS, timeout_s=timeout_s)}
+def _require_no_code(dump: InputFile) -> None:
+    """Reads the whole dump before anything is written, and raises `BadLine` if it needs --allow-pickle. If that showed
+    only in mid-load, the repeat with the option would enqueue the earlier queue items twice."""
     try:
         deque(dump, maxlen=0)
     except BadLine as bad:  # the load itself stops at any other bad line, and reports it
         if isinstance(bad.__cause__, CodeRejected):
             raise BadLine(f"{bad.message}. Nothing was written", **bad.details) from None
-    return set()
 
 
 def _warn(reading: InputFile) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -36,7 +37,7 @@ from raft_actors.config import RETAIN
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownStore
-from raft_actors.kv.cli import actors, keys
+from raft_actors.kv.cli import keys, plugins
 from raft_actors.kv.cli.archives import archive, describe_settings
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
@@ -69,13 +70,12 @@ SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Start and stop": ("demo", "start", "list", "shutdown"),
     "Keys and values": ("get", "put", "append", "delete", "scan", "count", "delete-prefix", "watch", "quota"),
     "Locks and queues": ("names", "locks", "unlock", "queue"),
-    "Durable actors": ("actors", "actor", "messages", "copy-actor"),
     "Monitoring": ("status", "top", "doctor", "bench"),
     "Members": ("member", "move-leader", "restart-member"),
     "Import and export": ("load", "dump"),
     "Backup and recovery": ("snapshot", "archive", "flush", "recover"),
 }
-"""The sections of `raft-kv --help`. Every command is in exactly one section."""
+"""The sections of `raft-kv --help`. Every command is in exactly one section, or in that of its plugin."""
 
 STATUS_COLUMNS: Final = (
     *("id", "node", "state", "role", "term", "leader"),
@@ -126,7 +126,12 @@ class _Program(Questions, _Commands):
     """The root command. `Questions` sets the exit code after `_Commands` has turned a failure into a message."""
 
 
-@click.group(cls=_Program, sections=SECTIONS, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=_Program,
+    commands=ChainMap({}, plugins.COMMANDS),  # type: ignore[arg-type]  # our own commands join the first map
+    sections=ChainMap(plugins.SECTIONS, SECTIONS),  # type: ignore[arg-type]  # the last map is listed first
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(__version__, prog_name="raft-kv")
 @root_options
 def cli(**_: Any) -> None:
@@ -156,7 +161,7 @@ def main() -> None:
         cli(prog_name="raft-kv")
 
 
-for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actors.COMMANDS, *keys.COMMANDS):
+for command in (archive, bench, demo, dump, load, recover, snapshot, top, *keys.COMMANDS):
     cli.add_command(command)
 
 

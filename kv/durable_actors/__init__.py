@@ -1,5 +1,7 @@
 """Durable actors: classes whose attributes are committed with each call.
 
+The store does not need this folder, and imports it only through its lists of public names and kv/cli/plugins.py.
+
 This folder runs in the user's actor. The design and its safety argument are in docs/internals/design/durable-actors.md.
 
 The files at the top are what users or stored data depend on, and the boundary to the store:
@@ -10,7 +12,8 @@ The files at the top are what users or stored data depend on, and the boundary t
 - layout.py: an actor's keys in the store. head.py and records.py: the values of its head key and of its calls' records.
 - collection_keys.py: the keys that describe a collection of entities.
 - stored_names.py: the functions that stored pickles call. store_handles.py: what a saved handle of a store means.
-- store.py: the only file that uses private members of the store's client.
+- store.py: the only file that uses more of the store than its public names.
+- cpython.py: what durable actors read of CPython's internals.
 
 The runtime runs one durable object, and imports no feature. What differs between the kinds of object is handed in
 (start/dependencies.py). Each of the runtime's folders imports only from those after it in this list:
@@ -30,4 +33,9 @@ The features are above the runtime:
 - write_behind: calls that answer before their commit, and `kv.committed`.
 - admin: lists, reads, copies and deletes states from outside.
 - wrapping: makes a class durable, and gives each of its objects a runtime with messages and write-behind.
+
+At the very top are the tools:
+
+- cli: what durable actors add to `raft-kv`.
+- survival: `kv.testing.assert_survives_crashes`.
 """

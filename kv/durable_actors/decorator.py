@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from raft_actors.checks import DURATION, checked
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
-from raft_actors.kv import cpython
-from raft_actors.kv.calls import run
+from raft_actors.kv import TypeRule
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.atomic_blocks import AtomicBlock, InnerBlock
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
@@ -42,13 +42,12 @@ from raft_actors.kv.durable_actors.settings import (
     checked_names,
 )
 from raft_actors.kv.durable_actors.state.objects.trials import require_no_trial
+from raft_actors.kv.durable_actors.store import DELAY, checked_rules, run
 from raft_actors.kv.durable_actors.wrapping.wrappers import make_durable
 from raft_actors.kv.errors import Conflict, UseAio
-from raft_actors.kv.pickling.type_rules import TypeRule, checked_rules
-from raft_actors.kv.protocol.requests import DELAY
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+    from raft_actors.kv.types import AsyncQueue, Queue
 
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key
 from raft_actors.kv.durable_actors.admin.removal import delete_actor_state
 from raft_actors.kv.durable_actors.entities.caller.handles import delete_entity

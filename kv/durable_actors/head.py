@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.layout import (
     damaged,
 )
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.types import Versioned
 
 NO_RAY_ACTOR: Final = "e" * 32
 """The actor id in the head of a state that belongs to no Ray actor, such as an entity's."""

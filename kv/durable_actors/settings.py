@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from raft_actors.checks import DAY_S, number, rejection
 from raft_actors.errors import ConfigError
-from raft_actors.kv.pickling.type_rules import TypeRule
+from raft_actors.kv import TypeRule
 from raft_actors.network.names import check_group
 
 Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]

@@ -1,8 +1,10 @@
-"""Gives durable actors what they need from the store beyond its public calls.
+"""The one module through which durable actors reach the store's inner modules.
 
-For example, a commit in a full store may have to exceed the store's quota (use the *overdraft*), and `Client.commit`
-has no argument for that. No other file of this package uses a client's private members. So if the client's internals
-change, only this file has to follow. A rule in tests/repository/rules.py keeps it so.
+All other files of this package use the store's public names, and those in `__all__` below. For example, a commit in a
+full store may have to exceed the store's quota (use the *overdraft*), and `Client.commit` has no argument for that. So
+a change inside the store concerns durable actors only if it concerns this file.
+
+The contract "durable-door" in .importlinter keeps it so, and tests/repository/rules.py does for private members.
 """
 
 from __future__ import annotations
@@ -13,25 +15,160 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.client.generations import SameGeneration
+from raft_actors.client.operation_rows import LAST_OP_ID
+from raft_actors.client.remote_recorder import RemoteRecorder
+from raft_actors.client.shared_client import before_exit
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
+from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
 from raft_actors.kv.client import Client, _rebuild
-from raft_actors.kv.errors import SizeLimitExceeded
+from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
+from raft_actors.kv.discovery import connect_again
+from raft_actors.kv.errors import BATCH_TOO_LARGE, AnswerMalformed, PickleForbidden, SizeLimitExceeded
+from raft_actors.kv.pickling.classes import is_importable
+from raft_actors.kv.pickling.classes import library as cloudpickle_in_use
+from raft_actors.kv.pickling.library_types import Rejected, reject_mapped_array
+from raft_actors.kv.pickling.pickles import IN_DEFINITION, Finder, Outdated, Reducer, load_each, reduce_by_rule
+from raft_actors.kv.pickling.pickles import loads as unpickle
+from raft_actors.kv.pickling.pickles import pickler as new_pickler
+from raft_actors.kv.pickling.stored_names import (
+    fill_array,
+    fill_holder,
+    memory_of,
+    new_array_view,
+    new_buffer_view,
+    references_of,
+    set_attributes,
+)
+from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
+from raft_actors.kv.pickling.type_rules import checked_rules, is_compared, reducers_of
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, ConditionKind, Scanned
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.requests import key_ttl_ms
+from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Versioned
+from raft_actors.kv.protocol.requests import DELAY, key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
-from raft_actors.kv.protocol.values import decode_listed
-from raft_actors.kv.recipes.paged_watch import PagedWatch
+from raft_actors.kv.protocol.values import decode_listed, decode_unchecked
+from raft_actors.kv.protocol.values import encode as encode_value
+from raft_actors.kv.recipes.paged_watch import Batch, PagedWatch
 from raft_actors.kv.recipes.subscription import ReadSubscription
 from raft_actors.kv.recipes.watch import PointInTimeRead
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S
-from raft_actors.kv.stand_ins import StandIn, StoreScope
+from raft_actors.kv.stand_ins import (
+    CRASH_TEST_PREFIX,
+    StandIn,
+    StoreScope,
+    connecting_in,
+    crash_test_store,
+    is_replaced,
+    is_same_store,
+    reject_in_crash_test,
+)
+from raft_actors.kv.stand_ins import find as find_stand_in
+from raft_actors.kv.stand_ins import scope_of as scope_of_name
 from raft_actors.recording.recorder import Recorder
 
 if TYPE_CHECKING:
     from raft_actors.kv.recipes.transaction import Transaction
+
+__all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
+    # The client's settings, which it does not show.
+    "timeout_of",  # an actor's waits are as long as its client's
+    "deadline_of",  # a call of several steps has one deadline
+    "DEFAULT_TIMEOUT_S",  # a route reads its plan before it has a caller's timeout
+    "allows_pickle",  # a state is unpickled only if the client may unpickle
+    "key_bytes_max",  # an id or a name must fit into a key
+    "value_bytes_max",  # a larger pickle is cut into chunks
+    "checked_store_key",  # a wrong key fails the call, and not the later commit
+    "connect_again",  # a second client, which unpickles nothing or tests the connection
+    "options_of",  # a client in a state is saved as its options
+    "client_like",  # and is loaded as a client of the state's store
+    "unpickle_client",  # recognises a client in a pickle
+    # Waiting. One algorithm serves threads and coroutines, as in kv/calls.py.
+    "Waiter",  # the way in which a caller waits
+    "thread_waiter_of",  # a blocking caller gives its task's CPU back
+    "loop_waiter_of",  # a coroutine awaits
+    "Late",  # a waiter's timeout
+    "run",  # runs such an algorithm in a thread
+    "would_stall_loop",  # rejects a blocking call on an event loop
+    "discard_coroutine",  # a user's sync function may have returned a coroutine
+    "before_exit",  # a dispatcher ends while the client still works
+    # Commits.
+    "unreserved",  # only durable actors write under `.durable/`
+    "EncodedCommit",  # the commits of several entities are joined, and may use the overdraft
+    "Expiring",  # some keys of a commit have a TTL
+    "add_changes",  # a commit with queue items is a transaction
+    "add_conditions",  # which compares the head key without reading it
+    "allow_overdraft",  # and may use the overdraft too
+    "DELAY",  # a wrong delay of `kv.enqueue` fails the call, and not the later commit
+    "CALL_KEYS_MAX",  # a commit with more keys is staged
+    "BATCH_TOO_LARGE",  # so is one that the store has rejected for its size
+    "AnswerMalformed",  # a commit's outcome is unknown, and the client must be replaced
+    # Reads, of values that stay encoded and have their versions.
+    "read_together",  # several keys at one moment
+    "read_page",  # one page of a scan
+    "scan_with_versions",  # a whole scan
+    "read_ranges",  # the states of several entities in one call
+    "read_at_one_moment",  # a state of many pages, while its actor commits
+    "read_expiries_ms",  # a copy keeps the TTLs
+    "measure",  # a listing shows sizes without downloading states
+    "stored_value_bytes",  # the size of the keys that a commit replaces
+    "follow_writes",  # a reader of many keys notices what changes meanwhile
+    "writes_so_far",  # and fetches those changes
+    "watch_in_pages",  # a dispatcher reads any number of messages in bounded memory
+    "PagedWatch",  # that watch
+    "Batch",  # and one page of it
+    # Values.
+    "encode_value",  # a plain attribute is stored as the store's own value
+    "decode_unchecked",  # and is read as one
+    "decode_listed",  # a value that cannot be opened hides no other
+    "INT64_MIN",  # the store's own values include the ints from here
+    "INT64_MAX",  # to here
+    "PickleForbidden",  # what a load without `allow_pickle` raises
+    # Pickles. A state follows the same rules for classes and libraries as a stored value.
+    "new_pickler",  # writes by those rules
+    "Reducer",  # its hook, with which a state treats handles, tables and views
+    "IN_DEFINITION",  # tells that hook a class's code from the state
+    "reduce_by_rule",  # tries one object's rule
+    "Rejected",  # a rule forbids the object
+    "unpickle",  # copies an object
+    "load_each",  # loads the attributes of a state, which share one memo
+    "Finder",  # its hook, which resolves or rejects a name
+    "Outdated",  # whether a loaded state should be written again
+    "is_importable",  # whether a class is pickled by its name
+    "cloudpickle_in_use",  # an actor's class must keep the ids that Ray has given it
+    "checked_rules",  # checks `kv.durable(types=...)`
+    "reducers_of",  # whether a class has a rule
+    "is_compared",  # whether the user has silenced the warning about a class
+    "PICKLE_METHODS",  # whether a class pickles itself
+    "attributes_of",  # what such a pickle may have lost
+    "reject_mapped_array",  # an array in a file is no state
+    "memory_of",  # fingerprints a tensor
+    "references_of",  # finds the frames that share a block
+    # Stored pickles name these functions, so they cannot move here. They rebuild objects that share memory.
+    "new_array_view",  # a view of an array
+    "new_buffer_view",  # a view of a buffer
+    "fill_array",  # an array's items
+    "fill_holder",  # a frame's blocks
+    "set_attributes",  # the attributes of an array's subclass
+    # Recorded runs.
+    "recorder_of",  # an actor's rows join those of its client
+    "RemoteRecorder",  # only such a recorder takes them
+    "LAST_OP_ID",  # a commit's row names the store's operation
+    # A test's store, which stands in for the store that a class names (kv/stand_ins.py).
+    "StandIn",  # the hosts of entities then run in the test's process
+    "stand_in_of",  # finds it by a client
+    "find_stand_in",  # or by a name
+    "StoreScope",  # objects and hosts end with their test
+    "scope_of",  # finds it by a client
+    "scope_of_name",  # or by a name
+    "connecting_in",  # an object never connects to the next test's store
+    "is_same_store",  # two names may mean one stand-in
+    "is_replaced",  # a test's actor is not monitored, and has no other job
+    "time_of_day_ms",  # timers follow the test's clock
+    "time_of_day_s",  # and so do the times of commits
+    "crash_test_store",  # the store of a run of `assert_survives_crashes`
+    "CRASH_TEST_PREFIX",  # names such stores
+    "reject_in_crash_test",  # such a run deploys no entities
+]
 
 # -- how the client is set up -----------------------------------------------------------------------------------------
 

@@ -17,9 +17,9 @@ import weakref
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from raft_actors.kv import stand_ins
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.process.advice import warn_once
+from raft_actors.kv.durable_actors.store import is_same_store
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class OwnStore:
 
     def owns(self, handle: StoreHandle) -> bool:
         name = store_name_of(handle)
-        return name == self.client.group or stand_ins.is_same_store(name, self.client.group)
+        return name == self.client.group or is_same_store(name, self.client.group)
 
     def warn_of(self, handle: StoreHandle) -> None:
         """Warns of an old handle of another store, which has just been loaded."""

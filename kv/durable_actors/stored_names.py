@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.lists import List
-from raft_actors.kv.durable_actors.process import placement_groups, ray_objects, ray_process
+from raft_actors.kv.durable_actors.process import actor_internals, placement_groups, ray_objects, ray_process
 from raft_actors.kv.durable_actors.process.ray_objects import DeadHandle
 from raft_actors.kv.durable_actors.store import client_like, unpickle_client
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
@@ -145,7 +145,7 @@ def load_group(position: int, group_id: str) -> object:
     is_in_actor = context is not None and context.actor is not None
     if is_in_actor and position < len(placement_groups.INIT_GROUP_IDS):
         group_id = placement_groups.INIT_GROUP_IDS[position]
-    return ray_internals.placement_group_with(group_id)
+    return actor_internals.placement_group_with(group_id)
 
 
 def load_own_client(options: dict[str, Any]) -> Client:

@@ -42,6 +42,7 @@ _MODULES: Final = {
     **{f"{_KV}protocol.{name}": f"{_KV}pickling.{name}" for name in _PICKLING},
     **{f"{_DURABLE}entities.{name}": f"{_DURABLE}entities.caller.{name}" for name in ("deployment", "handles")},
     _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
+    _KV + "testing.survival.failure": _DURABLE + "survival.failure",
     "raft_actors.cluster.caller.recovery": "raft_actors.cluster.caller.disaster_recovery",
     "raft_actors.cpython": "raft_actors.kv.cpython",
     # `raft_actors.faults` exports classes of these modules, and a user may have stored their objects.

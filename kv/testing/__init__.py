@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from raft_actors.errors import StartTimeout as StartTimeout
     from raft_actors.errors import Timeout as Timeout
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
+    from raft_actors.kv.durable_actors.survival.assertion import assert_survives_crashes as assert_survives_crashes
+    from raft_actors.kv.durable_actors.survival.failure import CrashTestFailed as CrashTestFailed
     from raft_actors.kv.errors import InvalidArgument as InvalidArgument
     from raft_actors.kv.testing.clock import ManualClock as ManualClock
     from raft_actors.kv.testing.crashes import crash as crash
     from raft_actors.kv.testing.determinism import assert_deterministic as assert_deterministic
     from raft_actors.kv.testing.memory import memory_store as memory_store
     from raft_actors.kv.testing.on_ray import ray_store as ray_store
-    from raft_actors.kv.testing.survival.assertion import assert_survives_crashes as assert_survives_crashes
-    from raft_actors.kv.testing.survival.failure import CrashTestFailed as CrashTestFailed
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

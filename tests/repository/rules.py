@@ -118,8 +118,8 @@ BANS = (
             "kv/pickling/pickles.py",
             "kv/testing/determinism.py",
             "kv/testing/machine_runs.py",
-            "kv/testing/survival/driver.py",
-            "kv/testing/survival/runs.py",
+            "kv/durable_actors/survival/driver.py",
+            "kv/durable_actors/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
         ),
     ),
@@ -157,7 +157,8 @@ BANS = (
     Ban(
         names=("print",),
         instead="use logging, or return it; only the command line prints",
-        allowed_in=("kv/cli/*", "analysis/__main__.py", "kv/testing/survival/assertion.py"),  # a test's progress
+        # A crash test prints its progress.
+        allowed_in=("kv/cli/*", "analysis/__main__.py", "kv/durable_actors/survival/assertion.py"),
     ),
     Ban(
         names=("importlib.import_module", "__import__"),
@@ -167,6 +168,7 @@ BANS = (
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
             "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
+            "kv/cli/plugins.py",  # most commands need no plugin
             "kv/pickling/classes.py",  # the module that a stored class names
             "analysis/load.py",  # Run.plot: only plotting needs matplotlib
             "analysis/plots/figures.py",  # a report must not load pyplot

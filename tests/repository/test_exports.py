@@ -18,6 +18,7 @@ import pytest
 import raft_actors
 from raft_actors import analysis, faults, kv, serve
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors import store
 
 PACKAGES = [raft_actors, kv, kv.admin, kv.errors, kv.types, analysis, faults]
 PUBLIC = {f"{package.__name__}.{name}": getattr(package, name) for package in PACKAGES for name in package.__all__}
@@ -116,6 +117,22 @@ def test_the_reference_shows_every_public_error_once_with_what_to_do() -> None:
 def test_every_exported_exception_is_in_the_tree() -> None:
     errors = [each for each in PUBLIC.values() if inspect.isclass(each) and issubclass(each, BaseException)]
     assert all(issubclass(each, RaftActorsError) for each in errors)
+
+
+def test_durable_actors_need_only_these_names_of_the_store_and_each_has_a_reason() -> None:
+    """The number may only fall. `.importlinter` makes store.py the only way to the store's inner modules."""
+    door = Path(store.__file__)
+    imported = {
+        alias.name
+        for path in door.parent.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module == store.__name__
+        for alias in node.names
+    }
+    assert sorted(imported) == sorted(store.__all__)
+    assert re.findall(r'^    "(\w+)",  # \S', door.read_text(), re.MULTILINE) == store.__all__
+    assert not [name for name in imported if inspect.ismodule(getattr(store, name))]
+    assert len(imported) <= 89
 
 
 def test_the_classes_of_aio_are_exported() -> None:

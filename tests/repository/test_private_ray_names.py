@@ -1,4 +1,4 @@
-"""Only ray_internals.py uses Ray's private names, and that file does not import them at its top."""
+"""Only two files use Ray's private names, and they do not import them at their top."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.repository.sources import Source, Sources, parse
 
-HOME = "raft_actors/network/ray_internals.py"
+HOMES = ("raft_actors/network/ray_internals.py", "kv/durable_actors/process/actor_internals.py")
 PRIVATE_PATH = re.compile(r"ray(\.\w+)*\._(?!_)|ray\.(core|experimental|util\.client)\b")
 PRIVATE_WORD = re.compile(
     r"__ray(?!_shutdown__)|_ray_|_actor_id$|_map_actor|global_worker|initialize_callable|node:__|SERVE_|RAY_JOB_CONFIG"
@@ -36,12 +36,12 @@ def private_names(file: Source) -> set[str]:
 
 
 def test_no_other_file_uses_a_private_name(ours: Sources) -> None:
-    found = {file.path: names for file in ours.files if file.path != HOME and (names := private_names(file))}
-    assert not found, f"move these into {HOME}, with an Ability that says what is lost without them"
+    found = {file.path: names for file in ours.files if file.path not in HOMES and (names := private_names(file))}
+    assert not found, f"move these into one of {HOMES}, with an Ability that says what is lost without them"
 
 
 def test_ray_internals_imports_no_private_name(ours: Sources) -> None:
-    assert [private_paths(file) for file in ours.files if file.path == HOME] == [set()]
+    assert [private_paths(file) for file in ours.files if file.path in HOMES] == [set(), set()]
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.reading import read_manifest
@@ -57,7 +57,6 @@ from raft_actors.kv.durable_actors.store import (
     time_of_day_s,
 )
 from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
-from raft_actors.kv.protocol.conditions import MISSING
 
 ATTEMPTS: Final = 5
 """How often the whole copy is tried. If two copies follow each other, an actor that is still loading the first can

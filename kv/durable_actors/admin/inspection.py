@@ -16,7 +16,7 @@ from collections.abc import Container
 from typing import Any
 
 from raft_actors.errors import NotFound
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.reading import StateAtWrite, read_manifest, read_subtree
 from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys, ActorManifest

@@ -27,10 +27,8 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
-from raft_actors.kv import stand_ins
-from raft_actors.kv.client import Client
+from raft_actors.kv import USE_DEFAULT, Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key
 from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
@@ -54,11 +52,12 @@ from raft_actors.kv.durable_actors.layout import (
 )
 from raft_actors.kv.durable_actors.messages.schedule import OVERDUE_MS
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
+from raft_actors.kv.durable_actors.process.actor_internals import actor_rows
 from raft_actors.kv.durable_actors.state.changes.tracker import read_index
-from raft_actors.kv.durable_actors.store import measure, time_of_day_ms
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.durable_actors.store import find_stand_in, measure, time_of_day_ms
+from raft_actors.kv.types import UseDefault, Versioned
 from raft_actors.network.actors import connection, head_timeout
-from raft_actors.network.ray_internals import ActorTableRow, actor_rows
+from raft_actors.network.ray_internals import ActorTableRow
 
 ACTORS_AT_ONCE: Final = 100
 HEAD_SILENCE_S: Final = 3.0
@@ -229,7 +228,7 @@ def _ask_ray(group: str, actor_ids: Iterable[str]) -> dict[str, ActorTableRow | 
 
     The result is empty for a test's in-memory store, without a connection to Ray, and if Ray's head node does not
     answer. The store works without the head node, and so must the listing."""
-    if stand_ins.find(group) is None and connection() is not None:
+    if find_stand_in(group) is None and connection() is not None:
         with contextlib.suppress(HeadUnreachable, UnsupportedEnvironment), head_timeout(silence_s=HEAD_SILENCE_S):
             return actor_rows(set(actor_ids))
     return {}

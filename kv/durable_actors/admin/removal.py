@@ -22,15 +22,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
-from raft_actors.kv import discovery
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client, version_of
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
 from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage
+from raft_actors.kv.durable_actors.store import connect_again
 from raft_actors.kv.errors import Conflict
-from raft_actors.kv.protocol.conditions import MISSING, version_of
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -96,7 +95,7 @@ class StateRemoval:
 
 def delete_actor_state(store: Client, key: str) -> bool:
     """Does what `kv.delete_durable` describes, for a key that is no entity's."""
-    with discovery.connect_again(store, allow_pickle=False) as reader:
+    with connect_again(store, allow_pickle=False) as reader:
         removal = StateRemoval(reader, key, keeps_received=False)
         if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
             removed = _commit_after_lease(store, key, removal.first_commit)

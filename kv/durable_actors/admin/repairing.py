@@ -21,9 +21,8 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from raft_actors.checks import checked
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import NotFound, OperationError
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, USE_DEFAULT, Client
 from raft_actors.kv.durable_actors.admin.inspection import is_collection
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MESSAGES, ActorKeys, Changes, messages_prefix
 from raft_actors.kv.durable_actors.messages.stored import (
@@ -35,12 +34,16 @@ from raft_actors.kv.durable_actors.messages.stored import (
     timer_of_message,
 )
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.store import EncodedCommit, allows_pickle, scan_with_versions, time_of_day_ms
+from raft_actors.kv.durable_actors.store import (
+    EncodedCommit,
+    allows_pickle,
+    decode_listed,
+    scan_with_versions,
+    time_of_day_ms,
+)
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import Conflict, InvalidArgument
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.types import Encoded, UseDefault
 
 ATTEMPTS: Final = 10
 """How often `_change` tries its commit before it raises `Conflict`."""

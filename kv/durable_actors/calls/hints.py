@@ -12,7 +12,7 @@ import inspect
 import weakref
 from typing import Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.process.advice import warn_once
 
 WINDOW_S: Final = 10.0

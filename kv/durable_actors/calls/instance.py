@@ -31,7 +31,6 @@ from collections.abc import Iterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
-from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.calls.decision import RejectCall, ReplayRecord, decide, needs_record
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint, warn_of_loop_timers
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
@@ -51,6 +50,7 @@ from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
+from raft_actors.kv.durable_actors.store import discard_coroutine
 from raft_actors.kv.errors import InvalidArgument
 
 _CANCELLATIONS_AND_EXITS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)

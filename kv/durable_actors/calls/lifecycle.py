@@ -29,7 +29,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.commit.live import LiveObject

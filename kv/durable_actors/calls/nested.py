@@ -16,7 +16,6 @@ from dataclasses import replace
 from typing import Any
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
@@ -24,6 +23,7 @@ from raft_actors.kv.durable_actors.scheduling.arguments import identify
 from raft_actors.kv.durable_actors.scheduling.endings import REGULAR_EXCEPTIONS, BodyEnding, replay
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.store import run
 
 
 def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

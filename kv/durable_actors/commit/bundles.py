@@ -37,6 +37,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.commit.staging import apply_changes
 from raft_actors.kv.durable_actors.layout import (
     ATTRIBUTES,
@@ -53,7 +54,6 @@ from raft_actors.kv.durable_actors.layout import (
 )
 from raft_actors.kv.durable_actors.state.changes.pages import PAGE
 from raft_actors.kv.durable_actors.state.changes.pieces import CHUNK_BYTES
-from raft_actors.kv.protocol.conditions import MISSING
 
 PATHS_MAX: Final = 32
 STORED_BYTES_MAX: Final = 16 * 1024

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeVar
 
-from raft_actors.kv import discovery
+from raft_actors import kv
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.types import Encoded, Versioned
 
 T = TypeVar("T")
 
@@ -36,8 +36,8 @@ class StoreConnection:
 
     def __init__(self, settings: DurableSettings) -> None:
         """Raises what `kv.connect` does."""
-        self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
-        self.encoder: Final = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
+        self.store: Final = kv.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
+        self.encoder: Final = kv.connect(settings.store, allow_pickle=settings.allow_pickle)
         """A second client, which only encodes the items of `kv.enqueue`. Unlike `store`, this client may use pickle, if
         the durable class's settings allow that."""
 

@@ -15,8 +15,8 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.layout import LARGE_CALLS, Changes, damaged
-from raft_actors.kv.protocol.conditions import MISSING
 
 HASH_BYTES: Final = 8
 PAGE_CALLS: Final = 128

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.types import Encoded
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes.queue import AsyncQueue, Queue
+    from raft_actors.kv.types import AsyncQueue, Queue
 
 
 class OutgoingItem(NamedTuple):

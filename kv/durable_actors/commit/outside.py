@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.errors import Timeout
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.head import MARKED, head_from_outside, is_marked
 from raft_actors.kv.durable_actors.layout import ActorKeys
@@ -36,10 +36,10 @@ from raft_actors.kv.durable_actors.store import (
     timeout_of,
 )
 from raft_actors.kv.errors import Conflict, VersionMismatch
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.types import Versioned
 
 if TYPE_CHECKING:
-    from raft_actors.kv.recipes.transaction import Transaction
+    from raft_actors.kv import Transaction
 
 ABANDONED_S: Final = 5.0
 """Seconds after which an unchanged mark is taken for that of a dead writer."""

@@ -47,9 +47,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
-from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.lease import timing_of
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing, OutgoingItem
@@ -59,9 +57,18 @@ from raft_actors.kv.durable_actors.head import SERIALS, ActorHead, new_instance_
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.store import EncodedCommit, add_changes, add_conditions, allow_overdraft, scope_of
-from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.durable_actors.store import (
+    LAST_OP_ID,
+    AnswerMalformed,
+    EncodedCommit,
+    add_changes,
+    add_conditions,
+    allow_overdraft,
+    connect_again,
+    scope_of,
+)
+from raft_actors.kv.errors import VersionMismatch
+from raft_actors.kv.types import Encoded, Versioned
 from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -186,7 +193,7 @@ class CurrentInstance:
     def require_store(self) -> None:
         """Raises `UnknownStore` if the store is not merely down, but gone."""
         try:
-            discovery.connect_again(self.store).close()
+            connect_again(self.store).close()
         except OUTAGES:
             return
 

@@ -35,8 +35,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import discovery
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.admin.removal import DELETION_ATTEMPTS, StateRemoval, always_interrupted
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
 from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWriter
@@ -46,10 +45,9 @@ from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S, task_h
 from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes, random_name
 from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
-from raft_actors.kv.durable_actors.store import EncodedCommit, Expiring, time_of_day_ms
+from raft_actors.kv.durable_actors.store import EncodedCommit, Expiring, connect_again, time_of_day_ms
 from raft_actors.kv.errors import Conflict, ValueUnreadable
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Versioned
+from raft_actors.kv.types import Versioned
 
 IDS_AT_ONCE: Final = 4000
 """The most ids in one key."""
@@ -74,7 +72,7 @@ def delete_from_outside(store: Client, key: str, *, unchanged_s: float | None) -
         checked_head = _read_head(store, keys)
         if not _is_old(store, checked_head, unchanged_s):
             return 0
-    with discovery.connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
+    with connect_again(store, allow_pickle=False) as reader:  # so the scans unpickle no user's class
         removal = StateRemoval(reader, key, keeps_received=if_unused)
         for _ in range(DELETION_ATTEMPTS):
             with contextlib.suppress(*INTERFERENCE):

@@ -34,10 +34,10 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
+from raft_actors import kv
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RaftActorsError
-from raft_actors.kv import discovery
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,
@@ -55,9 +55,8 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, random_name
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms, timeout_of
+from raft_actors.kv.durable_actors.store import DEFAULT_TIMEOUT_S, EncodedCommit, time_of_day_ms, timeout_of
 from raft_actors.kv.errors import InvalidArgument
-from raft_actors.kv.protocol.conditions import MISSING
 
 REFRESH_S: Final = 2.0
 """A cached plan that is older than this many seconds is still used, but is read again in the background."""
@@ -110,7 +109,7 @@ class CollectionRoute(ABC):
 
     @cached_property
     def store(self) -> Client:
-        return discovery.connect(self.store_name, allow_pickle=False)
+        return kv.connect(self.store_name, allow_pickle=False)
 
     # -- the plan -----------------------------------------------------------------------------------------------------
 
@@ -120,7 +119,7 @@ class CollectionRoute(ABC):
         no plan is cached."""
         age_s = time.monotonic() - self._last_read_s
         if self._plan is None:
-            self._cache_plan(_decoded(self._begin_read(discovery.TIMEOUT_S)))
+            self._cache_plan(_decoded(self._begin_read(DEFAULT_TIMEOUT_S)))
         elif is_fresh or age_s > TRUSTED_S:
             self._cache_if_read(self._begin_read(REFRESH_TIMEOUT_S))
         elif age_s > REFRESH_S:
@@ -156,7 +155,7 @@ class CollectionRoute(ABC):
         if time.monotonic() < self._unchecked_until_s:
             return None
         try:  # the method may be newer than the cached plan, so read the plan before the message is rejected
-            plan = _decoded(self._begin_read(discovery.TIMEOUT_S))
+            plan = _decoded(self._begin_read(DEFAULT_TIMEOUT_S))
             self._cache_plan(plan)
         except OUTAGES:
             self._unchecked_until_s = time.monotonic() + UNCHECKED_S

@@ -21,12 +21,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from raft_actors.errors import ServiceUnavailable, Timeout
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message
-from raft_actors.kv.durable_actors.store import follow_writes, read_page, time_of_day_ms, writes_so_far
-from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.durable_actors.store import decode_listed, follow_writes, read_page, time_of_day_ms, writes_so_far
+from raft_actors.kv.types import Encoded
 
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_S_MAX: Final = 0.5

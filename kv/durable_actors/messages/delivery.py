@@ -46,7 +46,7 @@ from functools import partial
 from typing import Any, Final, Literal, TypeAlias
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.calls import discard_coroutine, run
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
@@ -64,9 +64,8 @@ from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.endings import is_a_crash
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.store import EncodedCommit, time_of_day_ms
+from raft_actors.kv.durable_actors.store import EncodedCommit, discard_coroutine, run, time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, StoreFull
-from raft_actors.kv.protocol.conditions import MISSING
 
 ERROR_BYTES_MAX: Final = 250
 """The most bytes of the error in a stored message."""

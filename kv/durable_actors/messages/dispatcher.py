@@ -26,14 +26,17 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Final
 
-from raft_actors.client.shared_client import before_exit
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client, version_of
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys
 from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage, MessageCounts, Schedule
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, is_failed_message, target_of_message
 from raft_actors.kv.durable_actors.process.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.durable_actors.store import (
+    Batch,
+    PagedWatch,
+    before_exit,
+    decode_listed,
     scan_with_versions,
     scope_of,
     stand_in_of,
@@ -41,9 +44,6 @@ from raft_actors.kv.durable_actors.store import (
     watch_in_pages,
 )
 from raft_actors.kv.errors import HistoryGone
-from raft_actors.kv.protocol.conditions import MISSING, version_of
-from raft_actors.kv.protocol.values import decode_listed
-from raft_actors.kv.recipes.paged_watch import Batch, PagedWatch
 from raft_actors.network.actors import connection
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 

@@ -10,7 +10,7 @@ In this file, a *stopped* coroutine is one like `say`: it cannot continue until 
 An `asyncio.Lock` does not record its holder, so the holder has to be inferred:
 
 1. Before the method begins, note which locks in the object's attributes are held. Large attributes are left out.
-2. While the method runs, a periodic callback of the event loop finds the lock for which it waits (kv/cpython.py).
+2. While the method runs, a periodic callback of the event loop finds the lock for which it waits (cpython.py).
 3. `_is_deadlock` decides whether that wait can end. It tries the certain signs first, and guesses only without any.
 
 If these steps miss a deadlock, blocked_calls.py still warns when other calls wait for the message.
@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator
 from contextvars import Context
 from typing import Final, TypeAlias, TypeVar
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.objects.parts import reachable

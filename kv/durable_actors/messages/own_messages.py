@@ -24,8 +24,8 @@ from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.kv import cpython
-from raft_actors.kv.calls import run
+from raft_actors.kv import MISSING
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange, Outgoing
@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, Due
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Suspending, submit_once
 from raft_actors.kv.durable_actors.start.loading import StoredState
-from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.durable_actors.store import run
 
 DELIVER: Final = "__kv_deliver__"
 """The name of the method through which a Ray actor gets its own messages."""

@@ -12,7 +12,7 @@ import math
 from typing import Final
 
 from raft_actors.checks import number, plain
-from raft_actors.kv import stand_ins
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import KeyChange
@@ -21,9 +21,8 @@ from raft_actors.kv.durable_actors.messages.delivery import ERROR_BYTES_MAX
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage, new_message_key, timer_key
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.durable_actors.store import checked_store_key, time_of_day_ms, value_bytes_max
+from raft_actors.kv.durable_actors.store import checked_store_key, is_same_store, time_of_day_ms, value_bytes_max
 from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded, TypeMismatch
-from raft_actors.kv.protocol.conditions import MISSING
 
 TIMER_BYTES_MAX: Final = 200
 DELAY_S_MAX: Final = 100 * 366 * 86_400
@@ -86,7 +85,7 @@ def _timer_key(live: LiveObject, name: object) -> str:
 def _entity_method(live: LiveObject, method: Addressed) -> tuple[str, str]:
     """Returns the target's key and the method's name."""
     store, key, name = method._address()
-    if not stand_ins.is_same_store(store, live.current.store.group):
+    if not is_same_store(store, live.current.store.group):
         raise InvalidArgument(
             f"a message is committed with its sender's changes, and so cannot go to the other store {store!r}: give "
             "both classes the same store"

@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raft_actors.cluster.start_reports import StartReport, write_report
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
@@ -27,6 +26,7 @@ from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, 
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.store import is_replaced
 from raft_actors.network.actors import head_timeout
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -54,7 +54,7 @@ class ActorMonitor:
         self._settings = settings
         self._process = process
         self._class_name = class_name
-        self._is_on = process.has_own_process and not stand_ins.is_replaced(settings.store)
+        self._is_on = process.has_own_process and not is_replaced(settings.store)
         self._live: LiveObject | None = None
         if self._is_on and are_served():  # Ray serves metrics only if `prometheus_client` is installed
             metrics = ActorMetrics(settings.store, class_name)

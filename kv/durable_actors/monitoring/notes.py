@@ -12,6 +12,7 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
+from raft_actors.kv import version_of
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.head import ActorHead
@@ -19,7 +20,6 @@ from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE, all_attributes
 from raft_actors.kv.durable_actors.store import unreserved
-from raft_actors.kv.protocol.conditions import version_of
 
 WARNINGS_KEPT: Final = 20
 TEXT_CHARACTERS_MAX: Final = 1000

@@ -12,7 +12,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.errors import ConfigError
-from raft_actors.kv.pickling import classes
+from raft_actors.kv.durable_actors.store import cloudpickle_in_use
 
 _CACHED_FUNCTION: Final = type(functools.cache(len))
 _CURE: Final = (
@@ -54,7 +54,7 @@ def _unpicklable_global(reached: dict[int, Any]) -> str | None:
 def _dumps(value: object, reached: dict[int, Any]) -> bytes | Exception:
     """Returns the pickle or the failure. Adds each object that the pickler has reached to `reached`, by id."""
 
-    class Pickler(classes.library().Pickler):  # type: ignore[misc]
+    class Pickler(cloudpickle_in_use().Pickler):  # type: ignore[misc]
         def persistent_id(self, obj: object) -> None:  # pickle calls this for every object
             reached[id(obj)] = obj
 

@@ -14,7 +14,13 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.process import class_pickle, kept_arguments, package_files, ray_process
+from raft_actors.kv.durable_actors.process import (
+    actor_internals,
+    class_pickle,
+    kept_arguments,
+    package_files,
+    ray_process,
+)
 from raft_actors.network import ray_internals
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -34,7 +40,7 @@ def adapt_factory(factory_class: Any) -> None:
     the user's class. So the factory has the user's methods, but none of the attributes that those methods need. Ray
     pickles the factory for each task that refers to it, which must not run the user's `__getstate__` or `__setstate__`.
     Nor must `bool(factory)` and `repr(factory)` run the user's methods."""
-    ray_internals.wrap_creation(factory_class, _create)
+    actor_internals.wrap_creation(factory_class, _create)
     # Pickle the factory as a plain object: an empty object of its class, which then gets the `__dict__`.
     factory_class.__reduce_ex__ = lambda self, _: (object.__new__, (type(self),), dict(vars(self)))
     factory_class.__setstate__ = lambda self, state: object.__setattr__(self, "__dict__", state)
@@ -54,7 +60,7 @@ def hook_default_retries(cls: type) -> None:
             is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
             is_static = function is not member
             is_static_generator = is_static and is_generator
-            ray_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
+            actor_internals.resolve_default_retries(function, DEFAULT_RETRIES, may_retry=not is_static_generator)
 
 
 def _checked_with_installer(cls: type) -> object:
@@ -75,7 +81,7 @@ def _create(
     # In these two cases Ray calls this function a second time if it really creates the actor. That call does the rest.
     if options.get("get_if_exists") or ray_internals.is_ray_client():
         return create(args, kwargs, **options)
-    ray_internals.export_class(factory, _checked_with_installer)
+    actor_internals.export_class(factory, _checked_with_installer)
     if options["max_restarts"] == 0:  # no restart will need the arguments again
         return create(args, kwargs, **options)
     values, references = kept_arguments.put_large([*args, *kwargs.values()])

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import ray
 
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
@@ -45,10 +46,10 @@ def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
     passed = []
     references = []
     # Ray's limits for what it copies into the description: for one argument, and for all arguments together.
-    argument_bytes_max, free_bytes = ray_internals.inline_limits()
+    argument_bytes_max, free_bytes = actor_internals.inline_limits()
     free_bytes //= 2  # a margin, because Ray also counts the names of the arguments
     for value in values:
-        size_bytes, contained = ray_internals.measure(value)
+        size_bytes, contained = actor_internals.measure(value)
         is_large = size_bytes > min(argument_bytes_max, free_bytes)
         if is_large and not isinstance(value, ray.ObjectRef):
             reference = ray.put(value)

@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.errors import ConfigError
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import runtime_context
 
@@ -35,7 +36,7 @@ def require_driver(cls: type) -> None:
 
 def require_no_deployment_actor(cls: type) -> None:
     """For a Ray actor. Raises `ConfigError` if the actor is a deployment actor of Ray Serve."""
-    if ray_internals.is_deployment_actor(runtime_context().get_actor_name()):
+    if actor_internals.is_deployment_actor(runtime_context().get_actor_name()):
         raise ConfigError(
             f"the durable class {_name(cls)} cannot run in a deployment actor of Ray Serve, because an update runs the "
             f"old and the new one at once: {OWN_ACTOR}"

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import ray
 
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 
@@ -39,7 +39,7 @@ def is_alive(group: Any) -> bool:
 @head_timeout()
 def _remove(group_id: str) -> None:
     """Removes the group. `ask_head` and `head_timeout` bound the wait for Ray's head node."""
-    ask_head(lambda: ray.util.remove_placement_group(ray_internals.placement_group_with(group_id)))
+    ask_head(lambda: ray.util.remove_placement_group(actor_internals.placement_group_with(group_id)))
 
 
 class InitGroups:
@@ -63,7 +63,7 @@ class InitGroups:
         while INIT_GROUP_IDS:
             _remove(INIT_GROUP_IDS[-1])
             INIT_GROUP_IDS.pop()  # only now, so that a failed removal is tried again
-        with ray_internals.watching_placement_groups(self._note):
+        with actor_internals.watching_placement_groups(self._note):
             yield
 
     def _note(self, group_id: str) -> None:

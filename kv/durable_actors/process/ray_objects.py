@@ -21,7 +21,7 @@ from ray.actor import ActorHandle
 from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.process import ray_process
+from raft_actors.kv.durable_actors.process import actor_internals, ray_process
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.disconnecting import IN_USE
@@ -102,7 +102,7 @@ def identify(handle: Any) -> KnownActor:
     """Returns the name and the ownership of the handle's actor. Asks Ray's head once. Raises `HeadUnreachable`."""
     if type(handle) is DeadHandle:
         return KnownActor(handle._name, is_owned=False)
-    return _identify(ray_internals.actor_id_of(handle), is_new=ray_internals.is_creators_handle(handle))
+    return _identify(ray_internals.actor_id_of(handle), is_new=actor_internals.is_creators_handle(handle))
 
 
 @lru_cache(100_000)
@@ -153,7 +153,7 @@ def is_alive(handle: Any) -> bool:
 
 def encode_handle(handle: Any) -> tuple[str | None, str, bytes]:
     """Returns the cluster's name, the actor's id, and the argument for `decode_handle`."""
-    return cluster_name(), ray_internals.actor_id_of(handle), ray_internals.handle_to_bytes(handle)
+    return cluster_name(), ray_internals.actor_id_of(handle), actor_internals.handle_to_bytes(handle)
 
 
 def decode_handle(actor_id: str, data: bytes) -> object | None:
@@ -164,13 +164,13 @@ def decode_handle(actor_id: str, data: bytes) -> object | None:
     if row is None:
         return None
     if row.state != "DEAD":
-        return ray_internals.handle_from_bytes(data)
+        return actor_internals.handle_from_bytes(data)
     with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
-        return ray_internals.handle_from_bytes(data)
+        return actor_internals.handle_from_bytes(data)
     return None
 
 
-class DeadHandle(ray_internals.HandleStandIn):
+class DeadHandle(actor_internals.HandleStandIn):
     """Stands for the saved handle of an actor that has ended, or belongs to another Ray cluster.
 
     As with Ray's handle of a dead actor, calls fail, `ray.kill` does nothing, and all handles of that actor are equal.

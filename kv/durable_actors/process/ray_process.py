@@ -39,6 +39,7 @@ from ray.exceptions import RayError, RayTaskError
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import UNNAMED
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head
@@ -247,7 +248,7 @@ class RayProcess:
 
     def is_retry(self) -> bool:
         """Whether the running call is a retry. Ray tells this only to a sync actor."""
-        return ray_internals.attempt_number() > 0
+        return actor_internals.attempt_number() > 0
 
     def read_history(self) -> str | None:
         """Returns the last text of this actor's `write_history`, or None if there is none or it is lost."""

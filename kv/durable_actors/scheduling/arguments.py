@@ -15,12 +15,12 @@ import uuid
 from numbers import Integral
 from typing import Any, Final, TypeAlias
 
+from raft_actors.kv.durable_actors.process.actor_internals import added_parameters
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import DIGITS, fingerprint
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
-from raft_actors.network.ray_internals import added_parameters
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 """The `args` and the `kwargs` of a call."""

@@ -15,8 +15,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.trials import has_finalizer
-from raft_actors.kv.pickling import classes, pickles
-from raft_actors.kv.pickling.type_rules import reducers_of
+from raft_actors.kv.durable_actors.store import is_importable, new_pickler, reducers_of, unpickle
 
 _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable copy")
 """During a `pickled_copy`: the objects that the copy shares with the original, and the classes whose objects were found
@@ -33,8 +32,8 @@ def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
         token = _SHARED.set(([], set()))
         try:
             with new_file() as file:
-                pickles.pickler(file, reducer).dump(value)
-                return pickles.loads(file.getvalue())
+                new_pickler(file, reducer).dump(value)
+                return unpickle(file.getvalue())
         except Exception:  # the value's own methods may raise anything
             continue
         finally:
@@ -61,7 +60,7 @@ def _reduce_shared(obj: Any) -> Any:
     if cls in copied_classes or obj is _shared:  # the pickle names the function `_shared` itself
         return NotImplemented
     is_definition = cls is FunctionType or issubclass(cls, type)
-    if is_definition and classes.is_importable(obj):
+    if is_definition and is_importable(obj):
         return NotImplemented
     if is_definition or has_finalizer(cls) or kind_of(obj) in (TypeKind.REFERENCE, TypeKind.HANDLE):
         shared.append(obj)

@@ -34,7 +34,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.call_states import CallStage
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex

@@ -20,11 +20,10 @@ from itertools import chain, islice
 from typing import Final
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorManifest
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.protocol.conditions import MISSING
 
 ASKED_MAX: Final = 32
 """The most actors about which one pass of `delete_abandoned` asks Ray."""

@@ -23,6 +23,7 @@ import threading
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, warn_once
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
@@ -37,7 +38,6 @@ from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_a
 from raft_actors.kv.durable_actors.state.objects.ray_handles import replace_dead
 from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
 from raft_actors.kv.durable_actors.stored_names import EndedTask
-from raft_actors.kv.protocol.conditions import MISSING
 
 SEARCHED_OBJECTS_MAX: Final = 1000
 """The most objects of one attribute that each load of an entity searches for a placement group."""

@@ -32,6 +32,7 @@ from functools import partial
 from typing import Any
 
 from raft_actors.errors import GenerationChanged
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.reading import read_subtree
@@ -42,10 +43,8 @@ from raft_actors.kv.durable_actors.layout import DELETED, KEYS_AT_ONCE, ActorMan
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.start.versions import require_compatible
-from raft_actors.kv.durable_actors.store import key_bytes_max, time_of_day_s
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.durable_actors.store import decode_listed, key_bytes_max, time_of_day_s
+from raft_actors.kv.types import Encoded, Versioned
 
 
 @dataclass(frozen=True, slots=True)

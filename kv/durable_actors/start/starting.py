@@ -31,7 +31,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raft_actors.kv import stand_ins
+from raft_actors.kv import register_types
 from raft_actors.kv.durable_actors.commit.bundles import VALUE_LIMIT_BYTES_MIN, Bundles
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -55,9 +55,15 @@ from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.missing_classes import readable_attributes
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
-from raft_actors.kv.durable_actors.store import recorder_of, scope_of, time_of_day_s, value_bytes_max
+from raft_actors.kv.durable_actors.store import (
+    connecting_in,
+    recorder_of,
+    scope_of,
+    scope_of_name,
+    time_of_day_s,
+    value_bytes_max,
+)
 from raft_actors.kv.errors import StoreFull, TypeMismatch
-from raft_actors.kv.pickling.type_rules import register_types
 
 T = TypeVar("T")
 
@@ -113,7 +119,7 @@ class ObjectBuilder:
         history = dependencies.history
         self._groups = InitGroups(self._process, history.groups, history.note_groups)
         """The placement groups that `__init__` creates. Each build removes those of the previous `__init__`."""
-        self._scope = stand_ins.scope_of(settings.store)
+        self._scope = scope_of_name(settings.store)
         """The test in which the object was created; None outside a test. If the first connection fails, a later attempt
         must not connect to the store of the next test."""
         self.timers: Final = Timers()
@@ -398,7 +404,7 @@ class ObjectBuilder:
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
         succession = self._dependencies.succession
-        with stand_ins.connecting_in(self._scope):
+        with connecting_in(self._scope):
             key = succession.choose_key(self._construction.key)
             connection = self._dependencies.connect(self._settings)
         scope = scope_of(connection.store)

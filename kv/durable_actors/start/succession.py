@@ -26,7 +26,6 @@ from functools import partial
 from typing import Any, Final
 
 from raft_actors.errors import ConfigError, IncompatibleVersion
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.head import NO_RAY_ACTOR, ActorHead
@@ -43,6 +42,7 @@ from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.store import is_replaced
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -227,7 +227,7 @@ class ActorSuccession(StateSuccession):
         if self._rejects_other_jobs:
             self._history.note_load()  # sets `has_loaded`, so that a restart skips the check of the job
         # `is_replaced`: the store is a test's store in memory, which has no next job.
-        if self._rejects_other_jobs and not stand_ins.is_replaced(self._settings.store):
+        if self._rejects_other_jobs and not is_replaced(self._settings.store):
             warn_once(  # warn in this job already, because the next one may be a retry that nobody watches
                 "%s keeps its state under the name %r, so in a later job it will not start unless you choose: "
                 + CHOICES,

@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.errors import MigrationFailed, StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.lists import List
@@ -33,8 +34,7 @@ from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttrib
 from raft_actors.kv.durable_actors.state.warnings.places import PLAIN, Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.types import Encoded
 
 A_TABLE: Final = "table"
 """The fingerprint of every `kv.Table`, whatever its contents."""

@@ -48,15 +48,16 @@ from contextvars import copy_context
 from types import MethodType
 from typing import Any, Final
 
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import methods
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES, IS_INSPECTING, WRAPPED, method_of, within, wrap
 from raft_actors.kv.durable_actors.messages import delivery
 from raft_actors.kv.durable_actors.messages.own_messages import DELIVER
 from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.kv.durable_actors.process.ray_process import HANDLE_ATTRIBUTES
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, submit_once
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.durable_actors.write_behind import confirmation
 from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 from raft_actors.network import ray_internals
@@ -96,7 +97,7 @@ def adapt(cls: Any, *, is_async: bool) -> None:
         _adapt_member(cls, name, member, is_async=is_async)
     setattr(cls, CONFIRM, _added_method(CONFIRM, confirm, is_async=is_async))
     setattr(cls, DELIVER, _added_method(DELIVER, deliver, is_async=is_async))
-    ray_internals.wrap_function_calls(cls, wrap_ray_call)  # replaces `cls.__ray_call__`
+    actor_internals.wrap_function_calls(cls, wrap_ray_call)  # replaces `cls.__ray_call__`
     cls.__new__ = staticmethod(new)
 
 

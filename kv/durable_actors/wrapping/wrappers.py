@@ -33,7 +33,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raft_actors.errors import ConfigError
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import (
     DEACTIVATED,
@@ -47,7 +46,7 @@ from raft_actors.kv.durable_actors.calls.methods import (
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.messages.own_messages import OwnMessages
-from raft_actors.kv.durable_actors.process import creation, libraries, probing, ray_process
+from raft_actors.kv.durable_actors.process import actor_internals, creation, libraries, probing, ray_process
 from raft_actors.kv.durable_actors.process.interface import LocalProcess, Process
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
@@ -57,6 +56,7 @@ from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import ActorSuccession, chosen_key
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
+from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.durable_actors.wrapping import ray_methods, slots
 from raft_actors.kv.durable_actors.write_behind.answering_early import WriteBehindInstance
@@ -119,9 +119,9 @@ def _adapt_subclass(cls: Any) -> None:
     if ray_process.is_actor_factory(cls):
         creation.adapt_factory(cls)  # routes `.remote()` through process/creation.py
         _copy_signatures(cls)
-    elif not ray_internals.is_actor_class(cls):
+    elif not actor_internals.is_actor_class(cls):
         _wrap_methods(cls)
-    elif ray_internals.users_class(cls) is not cls:
+    elif actor_internals.users_class(cls) is not cls:
         ray_methods.adapt(cls, is_async=is_async_class(cls))
         creation.hook_default_retries(cls)
 
@@ -329,7 +329,7 @@ async def _start(
     settings = getattr(cls, SETTINGS)
     process = choose_process(facade)
     construction = Construction(
-        cls=ray_internals.users_class(cls),
+        cls=actor_internals.users_class(cls),
         is_async=is_async_class(cls),
         init=init,
         args=args,
@@ -359,11 +359,11 @@ def choose_process(facade: object) -> Process:
     Raises `ConfigError` where the object could not work as a durable one (process/libraries.py). For example, objects
     without a `key=` that are created inside Ray tasks would all share one state."""
     cls = type(facade)
-    if not ray_internals.is_actor_class(cls):  # an ordinary object, as from `Counter()`
+    if not actor_internals.is_actor_class(cls):  # an ordinary object, as from `Counter()`
         if getattr(cls, SETTINGS).key is None:
             libraries.require_driver(cls)
         return LocalProcess(key=cls.__name__)
-    if not ray_internals.is_own_actor(facade):
+    if not actor_internals.is_own_actor(facade):
         return LocalProcess(key=None)  # created directly from Ray's subclass, as by a test: it gets a key of its own
     libraries.require_no_deployment_actor(cls)  # a deployment of Ray Serve, and not of entities
     return ray_process.RayProcess()

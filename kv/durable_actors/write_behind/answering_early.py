@@ -22,7 +22,6 @@ from typing import Final
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import Timeout
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
@@ -36,6 +35,7 @@ from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
+from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.durable_actors.write_behind.deferring import ANSWER_NOW, WriteBehindObject
 
 CONFIRM: Final = "__kv_committed__"

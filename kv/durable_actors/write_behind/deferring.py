@@ -52,7 +52,7 @@ from collections.abc import AsyncIterator, Collection
 from functools import partial
 from typing import Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance

@@ -47,11 +47,16 @@ def fill(name: str) -> None:
 
 
 def turn(name: str) -> dict[str, float]:
+    added = doctor.plugins() if hasattr(doctor, "plugins") else None
     with kv.connect(name, timeout_s=None) as store:
         began_s = time.perf_counter()
         states = kv.list_durable(store)
         listed_s = time.perf_counter()
-        doctor._examine_durable_actors(found := doctor.Findings(group=name, members=[{"role": "leader"}]), 60)
+        found = doctor.Findings(group=name, members=[{"role": "leader"}])
+        if added is not None:
+            doctor._examine_plugins(found, added, 60)
+        else:  # a base before release 2.3
+            doctor._examine_durable_actors(found, 60)
         examined_s = time.perf_counter()
     assert sum(state.restarts == 0 for state in states) == STATES, "Ray must know every actor"
     assert not found.problems + found.risks, found

@@ -25,7 +25,7 @@ from ray.exceptions import ActorDiedError
 from raft_actors import UnknownStore, kv
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
-from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
+from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.process import ray_process
 from tests.support import error_cases

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -47,8 +48,15 @@ store = kv.connect(name)
 store.put("connected", store.get("unpickled"))
 ours = [name for name in sys.modules if name.startswith("raft_actors")]
 classes = [each for each in gc.get_objects() if type(each) is type and dataclasses.is_dataclass(each)]
-print(json.dumps([ours, len({(each.__module__, each.__name__) for each in classes if each.__module__ in ours})]))
+count = len({(each.__module__, each.__name__) for each in classes if each.__module__ in ours})
+print("after put", json.dumps([ours, count]))
+
+from raft_actors.kv.cli.main import cli
+for command in ("status", "actors"):
+    assert not cli([command, "--name", name, "--timeout", "60", "--format", "json"], standalone_mode=False)
+    print("after", command, json.dumps([module for module in sys.modules if module.startswith("raft_actors")]))
 """
+BUILT_ON_THE_STORE = ("raft_actors.kv.durable_actors", "raft_actors.optuna", "raft_actors.serve")
 
 
 def with_keys_of(key_bytes_max: int) -> kv.Config:
@@ -70,7 +78,9 @@ class Connecting:
 
 
 def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: str) -> None:
-    """This includes the imports that Ray makes: it loads the class of each actor that a process looks up."""
+    """This includes the imports that Ray makes: it loads the class of each actor that a process looks up.
+
+    Neither a put nor `raft-kv status` imports what is built on the store."""
     with kv.start(group_name, members=1, data_dir=data_dir) as store:
         arguments = ray.get_runtime_context().gcs_address, group_name, pickle.dumps(store).hex()
         done = subprocess.run(
@@ -78,7 +88,10 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
         )
         assert done.returncode == 0, done.stderr
         assert store.get("connected") == 1
-    modules, dataclass_count = json.loads(done.stdout.splitlines()[-1])
+    after = {step: json.loads(loaded) for step, loaded in re.findall(r"^after (\w+) (.*)", done.stdout, re.MULTILINE)}
+    modules, dataclass_count = after["put"]
+    assert [name for name in (*modules, *after["status"]) if name.startswith(BUILT_ON_THE_STORE)] == []
+    assert [name for name in after["actors"] if name.startswith(BUILT_ON_THE_STORE)] != []
     assert [name for name in modules if name.startswith(NOT_FOR_CALLERS)] == []
     assert len(modules) <= MODULES_MAX
     assert 0 < dataclass_count <= DATACLASSES_MAX

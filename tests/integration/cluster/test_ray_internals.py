@@ -1,7 +1,7 @@
 """If Ray lacks one of its private names, the store works or says what is missing, and the doctor names the loss.
 
 A release of Ray that renames something still works by itself. So these tests hide a name only from ray_internals.py,
-the one file that may use such names (tests/repository/test_private_ray_names.py).
+which looks up all such names (tests/repository/test_private_ray_names.py).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from raft_actors.cluster import memory, nodes, packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.kv.cli import demo_kills, doctor, ray_connection
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals as internals
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.names import keeper_name, peer_name
@@ -53,7 +54,7 @@ class Without:
 @contextmanager
 def removed(*names: str) -> Iterator[None]:
     """Within the block, Ray seems to lack these names."""
-    load = internals._load
+    load = internals.load_place
 
     def load_without_names(place: str) -> Any:
         found = load(place)
@@ -64,7 +65,7 @@ def removed(*names: str) -> Iterator[None]:
 
     forget_lookups()
     try:
-        with mock.patch.object(internals, "_load", load_without_names):
+        with mock.patch.object(internals, "load_place", load_without_names):
             yield
     finally:
         forget_lookups()
@@ -103,26 +104,28 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.HEAD_DELETION: lambda: internals.delete_from_head("no such key"),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
     internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
-    internals.PLACEMENT_GROUPS: lambda: enter(internals.watching_placement_groups(print)),
-    internals.HANDLES: lambda: internals.handle_from_bytes(b""),
-    internals.STAND_INS: lambda: internals.HandleStandIn(None, lambda: find_actor(keeper_name(STORE)))._ray_actor_id,
+    actor_internals.PLACEMENT_GROUPS: lambda: enter(actor_internals.watching_placement_groups(print)),
+    actor_internals.HANDLES: lambda: actor_internals.handle_from_bytes(b""),
+    actor_internals.STAND_INS: lambda: (
+        actor_internals.HandleStandIn(None, lambda: find_actor(keeper_name(STORE)))._ray_actor_id
+    ),
     internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
     internals.PROCESS_MODE: connection,
     internals.DISCONNECT: lambda: internals.wrap_disconnect(lambda each: each),
     internals.RAY_CLIENT: connection,
     internals.QUIET_GET: lambda: result_of(ray.put(1), PATIENCE_S),
     internals.METHOD_OPTIONS: lambda: kv.start(STORE),
-    internals.ACTOR_CLASSES: define_durable_actor,
-    internals.FUNCTION_CALLS: define_durable_actor,
-    internals.ACTOR_CREATION: define_durable_actor,
-    internals.CALL_OPTIONS: define_durable_actor,
-    internals.CLASS_EXPORT: lambda: internals.export_class(None, id),
-    internals.OBJECT_SIZES: lambda: internals.measure(1),
-    internals.ATTEMPTS: internals.attempt_number,
-    internals.OWN_ACTOR: lambda: internals.is_own_actor(object()),
-    internals.DEPLOYMENT_ACTORS: lambda: internals.is_deployment_actor("an actor"),
+    actor_internals.ACTOR_CLASSES: define_durable_actor,
+    actor_internals.FUNCTION_CALLS: define_durable_actor,
+    actor_internals.ACTOR_CREATION: define_durable_actor,
+    actor_internals.CALL_OPTIONS: define_durable_actor,
+    actor_internals.CLASS_EXPORT: lambda: actor_internals.export_class(None, id),
+    actor_internals.OBJECT_SIZES: lambda: actor_internals.measure(1),
+    actor_internals.ATTEMPTS: actor_internals.attempt_number,
+    actor_internals.OWN_ACTOR: lambda: actor_internals.is_own_actor(object()),
+    actor_internals.DEPLOYMENT_ACTORS: lambda: actor_internals.is_deployment_actor("an actor"),
     internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
-    internals.CRASH_TESTS: lambda: internals.job_with_import_path([]),
+    actor_internals.CRASH_TESTS: lambda: actor_internals.job_with_import_path([]),
     internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
     internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
     internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
@@ -131,12 +134,12 @@ USES: dict[internals.Ability, Callable[[], object]] = {
 }
 """For each ability, a call that needs the ability."""
 RAISING = (
-    internals.CRASH_TESTS,
+    actor_internals.CRASH_TESTS,
     internals.UPLOADS,
-    internals.HANDLES,
+    actor_internals.HANDLES,
     internals.HEAD_STORAGE,
     internals.METHOD_OPTIONS,
-    internals.ACTOR_CLASSES,
+    actor_internals.ACTOR_CLASSES,
 )
 """The abilities without which that call must fail."""
 
@@ -160,9 +163,9 @@ def test_the_installed_ray_has_every_name() -> None:
 @pytest.mark.parametrize(
     ("ability", "function", "variable"),
     [
-        (internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "max_task_retries"),
-        (internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "retry_exceptions"),
-        (internals.PLACEMENT_GROUPS, ray.util.placement_group, "detached"),
+        (actor_internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "max_task_retries"),
+        (actor_internals.CALL_OPTIONS, ray.actor.ActorMethod._remote, "retry_exceptions"),
+        (actor_internals.PLACEMENT_GROUPS, ray.util.placement_group, "detached"),
     ],
 )
 def test_a_hook_that_stops_working_is_reported_although_ray_has_every_name(
@@ -197,12 +200,15 @@ def test_the_whole_table_of_actors_agrees_with_single_rows(ray_cluster: None) ->
     ray.kill(handles[0])
 
     def states() -> list[str | None]:
-        return [row and row.state for row in map(internals.actor_rows(ids).get, ids)]
+        return [row and row.state for row in map(actor_internals.actor_rows(ids).get, ids)]
 
     eventually(lambda: states() == ["DEAD", "PENDING_CREATION", None])
-    single = internals.actor_rows(ids)
-    with mock.patch.multiple(internals, ACTORS_ASKED_SINGLY_MAX=2, actor_row=None):
-        assert internals.actor_rows(ids) == single
+    single = actor_internals.actor_rows(ids)
+    with (
+        mock.patch.object(actor_internals, "ACTORS_ASKED_SINGLY_MAX", 2),
+        mock.patch.object(internals, "actor_row", None),
+    ):
+        assert actor_internals.actor_rows(ids) == single
 
 
 @pytest.mark.parametrize("place", ["ray._private.no_such_module", "ray/no_such_file.py"])

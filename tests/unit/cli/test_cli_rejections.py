@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from raft_actors import kv
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv.cli import top
-from raft_actors.kv.cli.main import SECTIONS, cli, losses
+from raft_actors.kv.cli.main import cli, losses
 from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
@@ -150,9 +150,9 @@ class TestHelp:
             assert prose.strip().endswith("."), f"{words}: say what it does, in sentences"
 
     def test_every_command_is_in_exactly_one_titled_section(self) -> None:
-        assert sorted(name for names in SECTIONS.values() for name in names) == sorted(cli.commands)
+        assert sorted(name for names in cli.sections.values() for name in names) == sorted(cli.commands)
         shown = invoke("--help").stdout
-        assert all(f"\n{title}:\n  {names[0]} " in shown for title, names in SECTIONS.items())
+        assert all(f"\n{title}:\n  {names[0]} " in shown for title, names in cli.sections.items())
 
     @pytest.mark.parametrize("program", [cli, raft_analysis], ids=["raft-kv", "raft-analysis"])
     def test_every_summary_begins_with_a_verb_and_is_listed_in_full(self, program: click.Group) -> None:

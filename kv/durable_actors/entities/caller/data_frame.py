@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.errors import NotFound, RaftActorsError
 from raft_actors.failures import describe
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.reading import committed_paths
@@ -29,10 +29,9 @@ from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.store import read_at_one_moment, read_ranges
+from raft_actors.kv.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
-from raft_actors.kv.protocol.values import decode_listed
+from raft_actors.kv.types import Encoded, Versioned
 
 try:
     import pandas as pd

@@ -24,7 +24,6 @@ from typing import Any, Final
 from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.collection_keys import (
     PROTOCOL,
     CollectionPlan,
@@ -47,6 +46,7 @@ from raft_actors.kv.durable_actors.process.advice import LOG, warn_once
 from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.state.changes.fingerprints import fingerprint
+from raft_actors.kv.durable_actors.store import reject_in_crash_test
 from raft_actors.kv.durable_actors.wrapping.wrappers import FORWARDS, SETTINGS, is_async_class, methods_of
 from raft_actors.network import ray_internals
 
@@ -124,7 +124,7 @@ def entities(
     }
     _require_valid(name, hosts=hosts, live_max=live_max, max_pending_calls=max_pending_calls)
     if not is_in_a_host():
-        stand_ins.reject_in_crash_test("kv.entities")
+        reject_in_crash_test("kv.entities")
         options = checked_options(ray_actor_options) if ray_actor_options else {}
         plan = _new_plan(durable_class, options, **limits)
         spec = HostSpec(durable_class, options, start_timeout_s)

@@ -25,9 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from raft_actors.checks import checked, number
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
-from raft_actors.kv import stand_ins
-from raft_actors.kv.calls import run
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, state_prefix
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_id
@@ -45,7 +43,7 @@ from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_du
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.kv.durable_actors.store import deadline_of, loop_waiter_of, thread_waiter_of
+from raft_actors.kv.durable_actors.store import deadline_of, loop_waiter_of, run, scope_of_name, thread_waiter_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle
 from raft_actors.kv.durable_actors.stored_names import note_old_handle
 from raft_actors.kv.errors import InvalidArgument, UseAio
@@ -86,7 +84,7 @@ def route_to(store: str, name: str) -> CollectionRoute:
     """Returns this process's route to the collection. All handles share the route, so that two handles of one entity
     keep their calls in one order."""
     # `scope` is None unless a test owns the store. `stand_in` is that test's in-memory store, if it uses one.
-    scope = stand_ins.scope_of(store)
+    scope = scope_of_name(store)
     stand_in = None if scope is None else scope.stand_in
     ray_connection = None if stand_in else connection()
     environment = (scope, ray_connection)

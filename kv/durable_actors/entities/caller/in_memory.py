@@ -37,7 +37,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
-from raft_actors.kv.stand_ins import StandIn, StoreScope
+from raft_actors.kv.durable_actors.store import StandIn, StoreScope
 
 END_S: Final = 5.0
 """The most seconds that the end of a test waits for a host, whose event loop may be blocked."""

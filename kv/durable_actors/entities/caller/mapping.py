@@ -17,8 +17,6 @@ from typing import Any, Protocol, TypeAlias
 
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.errors import RaftActorsError, Timeout
-from raft_actors.kv import stand_ins
-from raft_actors.kv.calls import Late, Waiter
 from raft_actors.kv.durable_actors.collection_keys import state_prefix
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.entities.caller.entity_ids import checked_ids
@@ -29,6 +27,7 @@ from raft_actors.kv.durable_actors.errors import MapFailed
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import submit_once
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.store import Late, Waiter, is_same_store
 from raft_actors.kv.errors import InvalidArgument
 
 
@@ -147,7 +146,7 @@ def _blocked_id(route: CollectionRoute) -> str | None:
         return None
     prefix = state_prefix(route.name)
     # `current.key` is the key of the caller's state. Two different names may mean one store, as in tests.
-    if caller.current.key.startswith(prefix) and stand_ins.is_same_store(caller.current.store.group, route.store_name):
+    if caller.current.key.startswith(prefix) and is_same_store(caller.current.store.group, route.store_name):
         return caller.current.key.removeprefix(prefix)
     return None
 

@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.entities.placement import (
 )
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.process import package_files
+from raft_actors.kv.durable_actors.process import actor_internals, package_files
 from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
 from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.store import scope_of
@@ -166,7 +166,7 @@ class RayRoute(CollectionRoute):
         setup = HostSetup(partial(RayRoute, self.store_name, self.name), plan, spec)
         factory: Any = ray.remote(type(f"{plan.class_name}Host", (HostActor,), {"setup": setup}))
         # Send raft-actors along with the class, for nodes that do not have it installed.
-        ray_internals.export_class(factory, package_files.with_installer)
+        actor_internals.export_class(factory, package_files.with_installer)
         scope = scope_of(self.store)  # None unless the store belongs to a test
         if scope is not None:  # a detached host would outlive the test
             self._plans_of_test.append(plan)

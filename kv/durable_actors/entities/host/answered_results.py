@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.client import Client
+from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.remembered_calls import inline_result_bytes
 from raft_actors.kv.durable_actors.commit.staging import in_batches
@@ -36,7 +36,6 @@ from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.store import EncodedCommit, timeout_of
 from raft_actors.kv.errors import StoreFull
-from raft_actors.kv.protocol.conditions import MISSING
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ which imports the edited module. That host then rejects all calls (activations.p
 
 from __future__ import annotations
 
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan
+from raft_actors.kv.durable_actors.store import is_same_store
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 
 
@@ -19,7 +19,7 @@ def find_class_mismatch(cls: type, store: str, plan: CollectionPlan) -> str | No
     settings = getattr(cls, SETTINGS)
     if settings.version != plan.version:
         difference = f"version {settings.version}, but was deployed with version {plan.version}"
-    elif not stand_ins.is_same_store(settings.store, store):
+    elif not is_same_store(settings.store, store):
         difference = f"the store {settings.store!r}, but was deployed with the store {store!r}"
     else:
         return None

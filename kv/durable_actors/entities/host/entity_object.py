@@ -22,7 +22,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 
-from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -36,6 +35,7 @@ from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.errors import InvalidArgument
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.calls.decision import may_have_run
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.outgoing import Outgoing
@@ -32,7 +33,6 @@ from raft_actors.kv.durable_actors.messages.init_messages import prepare_message
 from raft_actors.kv.durable_actors.process.advice import WARNINGS_MAX, warn_of_event
 from raft_actors.kv.durable_actors.start.loading import StoredState
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
-from raft_actors.kv.protocol.conditions import MISSING
 
 
 class EntitySuccession(StateSuccession):

@@ -31,7 +31,7 @@ from collections import deque
 from typing import Final
 
 from raft_actors.errors import OperationError, RaftActorsError, ServiceUnavailable
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.commit.committer import Committer, SmallCommit
 from raft_actors.kv.durable_actors.commit.gathering import Gathering
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE

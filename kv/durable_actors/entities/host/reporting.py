@@ -21,8 +21,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from raft_actors.client.remote_recorder import RemoteRecorder
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client, value_of
 from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     CollectionPlan,
@@ -38,8 +37,7 @@ from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
 from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
 from raft_actors.kv.durable_actors.process.interface import Process
-from raft_actors.kv.durable_actors.store import recorder_of, unreserved
-from raft_actors.kv.protocol.conditions import value_of
+from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of, unreserved
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

@@ -45,7 +45,7 @@ from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import StateSuccession
 from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.errors import StoreFull
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.types import Encoded, Versioned
 
 T = TypeVar("T")
 

@@ -40,7 +40,7 @@ from functools import partial
 from types import CellType
 from typing import Any, Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
 from raft_actors.kv.durable_actors.state.objects.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of

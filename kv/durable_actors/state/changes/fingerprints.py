@@ -36,11 +36,10 @@ from functools import lru_cache
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
-from raft_actors.kv.durable_actors.store import options_of
+from raft_actors.kv.durable_actors.store import memory_of, options_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
-from raft_actors.kv.pickling.stored_names import memory_of
 
 OBJECTS_MAX: Final = 50_000
 FLAT_LENGTH_MIN: Final = 1000

@@ -25,7 +25,7 @@ from itertools import compress, filterfalse, repeat
 from types import FunctionType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.changes.outside_holders import has_weak_holder
 from raft_actors.kv.durable_actors.state.changes.pieces import same_bytes
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Collection
 from typing import Any
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import saved_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec

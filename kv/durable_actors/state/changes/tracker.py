@@ -77,8 +77,8 @@ from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.state.warnings.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.warnings.places import Places, classes_by_place, warn_of_plain
 from raft_actors.kv.durable_actors.state.warnings.secret_attributes import warn_of_secrets
+from raft_actors.kv.durable_actors.store import Finder
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.pickling.pickles import Finder
 
 SLOW_S: Final = 0.005
 SLOW_COUNT: Final = 5

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.stored_names import EndedTask, cancelled_future, ended_thread
 

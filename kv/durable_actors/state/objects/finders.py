@@ -1,7 +1,7 @@
 """Decides which class or function a name in a stored pickle loads as.
 
 A pickle names each class and function by its module and name, and an unpickler normally imports that name. A
-`pickles.Finder` may return something else, or raise. For example, with `allow_pickle=False`, `find_only_tables` rejects
+`Finder` may return something else, or raise. For example, with `allow_pickle=False`, `find_only_tables` rejects
 a pickle that names `shop.Order`.
 """
 
@@ -10,26 +10,24 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.state.objects import pandas_blocks
 from raft_actors.kv.durable_actors.state.objects.overlaps import owner_of
 from raft_actors.kv.durable_actors.state.objects.views import (
     load_as_owner,
 )
-from raft_actors.kv.durable_actors.store import unpickle_client
+from raft_actors.kv.durable_actors.store import Finder, PickleForbidden, unpickle_client
 from raft_actors.kv.durable_actors.stored_names import (
     load_list,
     load_table,
     note_old_handle,
 )
-from raft_actors.kv.errors import PickleForbidden
-from raft_actors.kv.pickling import pickles
 
 
 def find_adapted(
-    find: pickles.Finder | None, tracker_lists: pandas_blocks.TrackerLists, module: str, name: str, import_: Any
+    find: Finder | None, tracker_lists: pandas_blocks.TrackerLists, module: str, name: str, import_: Any
 ) -> Any:
-    """Resolves a module and a name in a pickle, as a `pickles.Finder`. Wraps the constructors of NumPy and pandas, so
+    """Resolves a module and a name in a pickle, as a `Finder`. Wraps the constructors of NumPy and pandas, so
     that loaded arrays own their memory (views.py), and frames know what they share (pandas_blocks.py). The caller's
     `find`, if there is one, decides first whether the name is imported at all.
 

@@ -111,7 +111,7 @@ _ROWS: Final = (
     (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
     (TypeKind.REFERENCE, "ray", "ObjectRef+"),
     (TypeKind.HANDLE, "ray.actor", "ActorHandle+"),
-    (TypeKind.HANDLE, "raft_actors.network.ray_internals", "HandleStandIn+"),
+    (TypeKind.HANDLE, "raft_actors.kv.durable_actors.process.actor_internals", "HandleStandIn+"),
     (TypeKind.TUPLE, "builtins", "tuple frozenset"),
     (TypeKind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
     (TypeKind.CONTAINER, "builtins", "list dict set"),

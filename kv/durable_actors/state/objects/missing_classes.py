@@ -16,9 +16,8 @@ from raft_actors.kv.durable_actors.layout import damaged
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.finders import find_only_tables
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
-from raft_actors.kv.errors import PickleForbidden
-from raft_actors.kv.pickling import stored_names
-from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.durable_actors.store import PickleForbidden, fill_array
+from raft_actors.kv.types import Encoded, ValueKind
 
 
 def readable_attributes(tracker: ChangeTracker, *, allow_pickle: bool) -> dict[str, Any]:
@@ -67,7 +66,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
         return _absent_class()
     # Pickles name these functions of kv/pickling/stored_names.py to create or fill an object. They fail on an
     # `_Absent`.
-    if module == stored_names.__name__ and name.startswith(("new_", "fill_", "set_", "member_", "untyped_")):
+    if module == fill_array.__module__ and name.startswith(("new_", "fill_", "set_", "member_", "untyped_")):
         return partial(_unless_absent, found)
     return found
 

@@ -22,7 +22,7 @@ from itertools import islice
 from types import CellType, FunctionType
 from typing import Any, Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.state.objects.kinds import (
     ALWAYS_CONSTANT,
@@ -35,8 +35,8 @@ from raft_actors.kv.durable_actors.state.objects.kinds import (
     kind_of,
 )
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.store import new_pickler
 from raft_actors.kv.durable_actors.table import UnreadEntry
-from raft_actors.kv.pickling import pickles
 
 NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, TypeKind.OS_OBJECT)
 """The kinds whose values hold nothing that a call could change and a dirty check would save."""
@@ -84,7 +84,7 @@ def saved_among(
 
 def _search(values: list[Any], skipped: Collection[Any], separate_tables: Container[int]) -> pickle.Pickler:
     """Returns a pickler whose memo holds the parts of the values."""
-    pickler = pickles.pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
+    pickler = new_pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
     cpython.skip_objects(pickler, skipped)
     token = _SEPARATE_TABLES.set(separate_tables)
     try:

@@ -32,7 +32,7 @@ from functools import partial
 from types import MethodType
 from typing import Any, Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.objects import ended, pandas_blocks
 from raft_actors.kv.durable_actors.state.objects.finders import find_adapted, find_only_tables
@@ -55,16 +55,24 @@ from raft_actors.kv.durable_actors.state.objects.views import (
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.warnings.removed_attributes import warn_of_removed
+from raft_actors.kv.durable_actors.store import (
+    INT64_MAX,
+    INT64_MIN,
+    Finder,
+    Outdated,
+    Rejected,
+    decode_unchecked,
+    encode_value,
+    load_each,
+    new_pickler,
+)
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
 )
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.pickling import pickles
-from raft_actors.kv.pickling.library_types import Rejected
-from raft_actors.kv.protocol import values
-from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+from raft_actors.kv.types import Encoded, ValueKind
 
 OPAQUE: Final = bytes([ValueKind.OPAQUE])
 """The first byte of an encoded value that is a pickle."""
@@ -175,7 +183,7 @@ class StateCodec:
         if after is None:
             file = PieceFile()
             file.earlier = earlier
-            pickler = pickles.pickler(file, reduce_object, is_state=is_state)  # type: ignore[arg-type]
+            pickler = new_pickler(file, reduce_object, is_state=is_state)  # type: ignore[arg-type]
             dump = Dump(pickler, file, ViewReducer(saves_bases=number_of is not None))
         else:
             dump = after
@@ -305,7 +313,7 @@ class StateCodec:
         If the bytes are unchanged, they need no second trial. `parts`: gets the pickled objects, except `_NO_PARTS`.
         Raises `Unsaveable`."""
         if _needs_no_pickle(value):
-            return [values.encode(value, value_bytes_max=sys.maxsize).data]
+            return [encode_value(value, value_bytes_max=sys.maxsize).data]
         dump = self.dump([value], is_state=is_state, earlier=[earlier or []])
         if parts is not None:
             # The memo may also hold the pickler's own dicts and the actor, which are no parts of the value.
@@ -333,11 +341,11 @@ class StateCodec:
         loaded: list[Any],
         table_of: Callable[[int], Any],
         *,
-        find: pickles.Finder | None = None,
+        find: Finder | None = None,
         is_trial: bool = False,
         in_place: InPlaceLoad | None = None,
         initial_memo: Callable[[], list[Any]] = list,
-    ) -> pickles.Outdated:
+    ) -> Outdated:
         """The reverse of `dump`: puts the values of `count` pickles into `loaded`, and returns why they should be
         written again, if so. Raises whatever the objects' own methods raise.
 
@@ -353,7 +361,7 @@ class StateCodec:
         # `tracker_lists` is its working state during this load.
         tracker_lists: pandas_blocks.TrackerLists = {}
         find = partial(find_adapted, find, tracker_lists)
-        load = partial(pickles.load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
+        load = partial(load_each, data, count, loaded, is_trial=is_trial, initial_memo=initial_memo)
         hides_actor = is_trial or self.hides_actor
         actor = TrialPlaceholder() if hides_actor else self.actor
         # A pickle names functions such as `load_table` (stored_names.py), which find these values in `LOAD_CONTEXT`.
@@ -372,10 +380,8 @@ class StateCodec:
         # again without it.
         return outdated._replace(has_old_names=True) if context.has_old_handles else outdated
 
-    def _find_on_trial(
-        self, find: pickles.Finder, module: str, name: str, import_: Callable[[str, str], object]
-    ) -> object:
-        """A `pickles.Finder` that replaces `getattr`, with which a pickle loads a bound method."""
+    def _find_on_trial(self, find: Finder, module: str, name: str, import_: Callable[[str, str], object]) -> object:
+        """A `Finder` that replaces `getattr`, with which a pickle loads a bound method."""
         found = find(module, name, import_)
         return self._getattr_on_trial if found is getattr else found
 
@@ -394,7 +400,7 @@ class StateCodec:
     def decode_entry(self, data: bytes) -> tuple[Any, bool]:
         """Returns the decoded value, and whether it should be written again because its classes have changed."""
         if not data.startswith(OPAQUE):
-            return values.decode_unchecked(Encoded(data)), False
+            return decode_unchecked(Encoded(data)), False
         loaded: list[Any] = []
         outdated = self.load(data[1:], count=1, loaded=loaded, table_of=lambda _: Table())
         return loaded[0], any(outdated)

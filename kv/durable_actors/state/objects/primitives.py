@@ -44,7 +44,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.stored_names import LIMIT_ATTRIBUTE, new_primitive
 
 _THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {

@@ -31,7 +31,7 @@ from operator import methodcaller
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from raft_actors.kv.client import Client
+from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.lists import List, inner_table
 from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
@@ -53,7 +53,7 @@ from raft_actors.kv.durable_actors.state.objects.views import (
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
-from raft_actors.kv.durable_actors.store import options_of
+from raft_actors.kv.durable_actors.store import IN_DEFINITION, Reducer, Rejected, options_of, reducers_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
@@ -65,9 +65,6 @@ from raft_actors.kv.durable_actors.stored_names import (
     load_table,
 )
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.pickling import pickles
-from raft_actors.kv.pickling.library_types import Rejected
-from raft_actors.kv.pickling.type_rules import reducers_of
 
 _OWN_REDUCTION: Final = methodcaller("__reduce_ex__", pickle.HIGHEST_PROTOCOL)
 _OF_THE_PROCESS: Final = (
@@ -140,7 +137,7 @@ class Writing:
     """The ordinary classes in the value that is being pickled."""
     in_place: InPlaceReducer | None = None
     """Is created at the first lock, event or queue in the attributes."""
-    reducers: dict[type, pickles.Reducer] = field(default_factory=dict)
+    reducers: dict[type, Reducer] = field(default_factory=dict)
     """By class, the function that `reduce_object` calls for every object, because the objects may share memory
     (views.py), or belong in `watched`. The first object of each class adds its entry."""
     watched: Watched = field(default_factory=list)
@@ -239,7 +236,7 @@ def _reduce_store_handle(handle: StoreHandle, codec: _Codec) -> Any:
         return NotImplemented
     # `IN_DEFINITION`: the pickler is writing a class by value, with the global variables that its methods use. That
     # pickle is cached for all stores, so a handle in it keeps its store's name.
-    moves_with_state = codec.own_store.owns(handle) and not pickles.IN_DEFINITION.get()
+    moves_with_state = codec.own_store.owns(handle) and not IN_DEFINITION.get()
     if isinstance(handle, CollectionHandle):
         names = (type(handle), None if moves_with_state else handle.store, handle.name)
         return load_collection, names if handle._allow_pickle else (*names, False)  # the former is 2.2's form
@@ -280,7 +277,7 @@ def _reduce_process_object(obj: Any, codec: _Codec, *, is_state: bool) -> Any:
         case _ if obj in (sys.stdout, sys.stderr):  # cloudpickle saves these by name
             return NotImplemented
         # This resource belongs to the program, such as a metric in a global variable that a method uses.
-        case TypeKind.RESOURCE if pickles.IN_DEFINITION.get():
+        case TypeKind.RESOURCE if IN_DEFINITION.get():
             return NotImplemented
         case _:
             raise resources.rejection(obj)

@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.objects.init_tasks import InitTasks, can_be_cancelled
 from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKind, is_constant, kind_of
-from raft_actors.kv.pickling.library_types import Rejected
+from raft_actors.kv.durable_actors.store import Rejected
 
 _SAVE_A_POSITION: Final = (
     "keep the generator in an attribute of its own, listed in transient=, keep its position in a saved attribute, and "

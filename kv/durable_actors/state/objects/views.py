@@ -36,7 +36,7 @@ from operator import getitem
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.overlaps import (
     Extent,
@@ -47,10 +47,16 @@ from raft_actors.kv.durable_actors.state.objects.overlaps import (
     overlapping,
     owner_of,
 )
-from raft_actors.kv.pickling import pickles
-from raft_actors.kv.pickling.library_types import Rejected, reject_mapped_array
-from raft_actors.kv.pickling.stored_names import fill_array, new_array_view, new_buffer_view, set_attributes
-from raft_actors.kv.pickling.subclasses import attributes_of
+from raft_actors.kv.durable_actors.store import (
+    IN_DEFINITION,
+    Rejected,
+    attributes_of,
+    fill_array,
+    new_array_view,
+    new_buffer_view,
+    reject_mapped_array,
+    set_attributes,
+)
 
 Covers: TypeAlias = dict[tuple[int, int], tuple[Any, int]]
 """The buffer that covers a borrower, and that buffer's address, by the object's start and end. The key is the pair
@@ -152,7 +158,7 @@ class ViewReducer:
         """Reduces an object that may be a borrower. `NotImplemented`: the object's own pickle is the copy."""
         # `IN_DEFINITION`: the object belongs to a pickled class's code, such as a global variable, and not to the
         # state.
-        if not may_borrow_memory(obj) or pickles.IN_DEFINITION.get():
+        if not may_borrow_memory(obj) or IN_DEFINITION.get():
             return NotImplemented
         if type(obj) is memoryview or is_array(obj):
             reject_mapped_array(obj)  # raises for a writable mapped file, which a loaded copy would not reach

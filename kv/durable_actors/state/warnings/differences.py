@@ -29,8 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder
-from raft_actors.kv.pickling import type_rules
-from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
+from raft_actors.kv.durable_actors.store import PICKLE_METHODS, attributes_of, reducers_of
 
 OBJECTS_MAX: Final = 10_000
 """The most pairs of objects that one walk compares."""
@@ -78,7 +77,7 @@ class _Pair(NamedTuple):
 def _has_own_pickle(cls: type) -> bool:
     """Whether the class has its own pickle methods, `copyreg` reducer or `kv.TypeRule`. Without these, the pickle of an
     instance holds all its attributes and items."""
-    reducers = type_rules.reducers_of(cls)
+    reducers = reducers_of(cls)
     if cls in copyreg.dispatch_table or (reducers is not None and reducers.is_users):
         return True
     bases = (base for base in cls.__mro__ if base.__module__ not in ("builtins", "collections"))

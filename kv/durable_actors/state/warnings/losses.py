@@ -21,7 +21,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind,
 from raft_actors.kv.durable_actors.state.objects.trials import TrialPlaceholder, has_finalizer, on_trial
 from raft_actors.kv.durable_actors.state.warnings import module_globals
 from raft_actors.kv.durable_actors.state.warnings.differences import DATA, Difference, decides_its_pickle, differences
-from raft_actors.kv.pickling import pickles, type_rules
+from raft_actors.kv.durable_actors.store import IN_DEFINITION, is_compared, new_pickler, unpickle
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """The most that one check pickles and loads."""
@@ -129,13 +129,13 @@ class _Copier:
         self._has_own_pickling = {}
         token = _COPIER.set(self)
         try:
-            pickles.pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
+            new_pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
         finally:
             _COPIER.reset(token)
         if not any(self._has_own_pickling.values()):
             return value
         with on_trial():
-            return pickles.loads(self._file.getvalue())
+            return unpickle(self._file.getvalue())
 
     def write(self, data: Any) -> None:
         view = memoryview(data)
@@ -151,12 +151,12 @@ class _Copier:
         cls = type(obj)
         if cls not in self._has_own_pickling:
             is_copied = kind_of(obj) in _COPIED and cls is not type(self._actor)
-            if not is_copied or has_finalizer(cls) or not type_rules.is_compared(cls):
+            if not is_copied or has_finalizer(cls) or not is_compared(cls):
                 return TrialPlaceholder, ()
             self._has_own_pickling[cls] = decides_its_pickle(obj)
         # Skip the objects inside the pickled code of a class, such as the globals that its methods use. They are no
         # state: the next process normally uses its own class instead.
-        if not pickles.IN_DEFINITION.get():
+        if not IN_DEFINITION.get():
             how = module_globals.describe(obj, self._actor)
             if how:
                 self.copied_globals.append(Difference(self._name, how, cls))
@@ -164,7 +164,7 @@ class _Copier:
 
 
 _COPIER: Final[ContextVar[_Copier]] = ContextVar("durable loss check")
-"""The copier that is at work. `pickles.pickler` caches a class for each hook, so the hook is one plain function."""
+"""The copier that is at work. `new_pickler` caches a class for each hook, so the hook is one plain function."""
 
 
 def _reduce(obj: Any) -> Any:

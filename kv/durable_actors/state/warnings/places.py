@@ -19,8 +19,8 @@ from typing import Any, Final, TypeAlias
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.pickling.subclasses import attributes_of
 
 Places: TypeAlias = dict[tuple[str, ...], type]
 

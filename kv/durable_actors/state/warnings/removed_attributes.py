@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.kinds import CLASSES_MAX
-from raft_actors.kv.pickling import type_rules
+from raft_actors.kv.durable_actors.store import is_compared
 
 Watched: TypeAlias = list[tuple[type, dict[str, Any], set[str]]]
 """For each object: its class, its live `__dict__`, and the keys of that dict before the object was pickled."""
@@ -43,7 +43,7 @@ def warn_of_removed(watched: Watched) -> None:
     `is_compared` is False if the user has silenced the warnings about the class's pickle."""
     for cls, attributes, names in watched:
         for name in names.difference(attributes):
-            if not str(name).startswith("_") and name not in dir(cls) and type_rules.is_compared(cls):
+            if not str(name).startswith("_") and name not in dir(cls) and is_compared(cls):
                 warn_once(
                     "%s.__getstate__ has removed the attribute %s from the live object, and a restart loses it too: "
                     "save only the object's data, and build the object in each call",

@@ -24,9 +24,9 @@ from ray.util.placement_group import PlacementGroup
 from raft_actors import analysis, kv
 from raft_actors.analysis.frames import is_of_actors
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin.removal import StateRemoval
 from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.cli.findings import stored_findings
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan
 from raft_actors.kv.durable_actors.commit import live as live_objects
 from raft_actors.kv.durable_actors.commit import staging

@@ -13,7 +13,6 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.process import advice, ray_process
@@ -190,7 +189,7 @@ def test_equal_job_ids_of_two_clusters_are_two_jobs(monkeypatch: pytest.MonkeyPa
 def test_only_the_first_start_of_an_undecided_actor_announces_the_question(
     settings: dict[str, Any], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stand_ins, "is_replaced", lambda _: False)
+    monkeypatch.setattr("raft_actors.kv.durable_actors.start.succession.is_replaced", lambda _: False)
     monkeypatch.setattr(lifecycle, "ActorMonitor", mock.Mock())
     monkeypatch.setattr(cleanup, "in_background", lambda job: job())
     for _ in range(2):

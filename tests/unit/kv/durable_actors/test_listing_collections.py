@@ -10,8 +10,8 @@ import pandas as pd
 import pytest
 
 from raft_actors import analysis, kv
-from raft_actors.kv.cli.actor_findings import stored_findings
 from raft_actors.kv.durable_actors.admin import listing
+from raft_actors.kv.durable_actors.cli.findings import stored_findings
 from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
     PROTOCOL,

@@ -28,13 +28,13 @@ from raft_actors.cluster import start_reports
 from raft_actors.cluster.keeper.metrics import restart_samples
 from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.cli import actor_findings
-from raft_actors.kv.cli.actor_findings import start_findings, stored_findings
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.durable_actors import head as head_module
 from raft_actors.kv.durable_actors.admin import listing
 from raft_actors.kv.durable_actors.admin.inspection import read_with_sizes
+from raft_actors.kv.durable_actors.cli import findings as actor_findings
+from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
 from raft_actors.kv.durable_actors.head import SERIALS
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.monitoring import notes
@@ -80,7 +80,7 @@ def repeated() -> list[str]:
 def ray_answering(answer: object) -> Iterator[None]:
     """Lets the listing ask Ray, although the store is in memory."""
     with (
-        mock.patch.multiple(listing, connection=str, stand_ins=SimpleNamespace(find=lambda _: None)),
+        mock.patch.multiple(listing, connection=str, find_stand_in=lambda _: None),
         mock.patch.object(ray_internals, "actor_row", side_effect=repeat(answer)),
     ):
         yield

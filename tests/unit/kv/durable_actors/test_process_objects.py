@@ -10,6 +10,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import gc
+import importlib
 import operator
 import queue
 import re
@@ -34,6 +35,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.start import holders
+from raft_actors.kv.durable_actors.state.objects import kinds
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
@@ -771,3 +773,10 @@ def test_a_state_that_is_too_deep_is_saved_once_it_is_linked_by_ids() -> None:
         start(lambda _: {}).do(lambda self: setattr(self, "chain", chain))
     start(lambda _: {}).set(chain={number: number - 1 for number in range(100_000)})
     assert start(lambda _: {}).chain[99_999] == 99_998
+
+
+def test_the_table_of_kinds_finds_each_class_of_ours() -> None:
+    """A row names its class by strings, so no import fails when the class moves."""
+    ours = [(module, name) for _, module, names in kinds._ROWS if "raft_actors" in module for name in names.split()]
+    assert ours
+    assert all(hasattr(importlib.import_module(module), name.removesuffix("+")) for module, name in ours)

@@ -56,8 +56,8 @@ from raft_actors.kv.durable_actors.state.changes.diffs.numbers import NUMBERS, p
 from raft_actors.kv.durable_actors.state.changes.pieces import size_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.reductions import Dump
+from raft_actors.kv.durable_actors.store import Finder
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.pickling.pickles import Finder
 
 SHIFTS_MAX: Final = 8192
 """How many edits in one journal may change a column's length. This bounds the time of a load."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.changes.diffs.container import ContainerUpdate
 from raft_actors.kv.durable_actors.state.changes.diffs.memo import FILLERS
 from raft_actors.kv.durable_actors.state.changes.entries import TrackedTable

@@ -24,7 +24,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes, damaged
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.changes.diffs.census import NotDiffable, take_census
@@ -36,8 +36,7 @@ from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, size_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.reductions import Dump
 from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
-from raft_actors.kv.pickling.pickles import Finder
-from raft_actors.kv.pickling.type_rules import reducers_of
+from raft_actors.kv.durable_actors.store import Finder, reducers_of
 
 ITEMS_MIN: Final = 10_000
 """A container is tracked from this length on, and until it has shrunk to half of it."""

@@ -18,16 +18,16 @@ from ray import cloudpickle
 from raft_actors.checks import checked, number
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
-from raft_actors.kv.config import Config
+from raft_actors.kv import Config
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.kv.durable_actors.process.ray_process import is_actor_factory
+from raft_actors.kv.durable_actors.store import crash_test_store
+from raft_actors.kv.durable_actors.survival.driver import CrashTestCase, dumps
+from raft_actors.kv.durable_actors.survival.failure import CrashTestFailed
+from raft_actors.kv.durable_actors.survival.runs import scenario_runner
+from raft_actors.kv.durable_actors.survival.verdict import CrashTest, sample_points
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
-from raft_actors.kv.stand_ins import crash_test_store
-from raft_actors.kv.testing.survival.driver import CrashTestCase, dumps
-from raft_actors.kv.testing.survival.failure import CrashTestFailed
-from raft_actors.kv.testing.survival.runs import scenario_runner
-from raft_actors.kv.testing.survival.verdict import CrashTest, sample_points
-from raft_actors.network import ray_internals
 
 _RUN_LIMIT: Final = number("seconds above 0, or None for no limit", lambda s: s > 0)
 
@@ -136,13 +136,13 @@ def assert_survives_crashes(
 def _unwrap(actor_class: Any) -> tuple[type, Mapping[str, Any]]:
     """Returns the class that the user wrote, and the options of its `@ray.remote`."""
     is_remote = is_actor_factory(type(actor_class))
-    cls, options = ray_internals.class_and_options(actor_class) if is_remote else (actor_class, {})
+    cls, options = actor_internals.class_and_options(actor_class) if is_remote else (actor_class, {})
     if not (isinstance(cls, type) and hasattr(cls, SETTINGS)):
         raise ConfigError(
             f"{actor_class!r:.80} is not a durable class: pass a class with @kv.durable, and give Ray's options as in "
             'options={"name": "tracker"}'
         )
-    return ray_internals.users_class(cls), options
+    return actor_internals.users_class(cls), options
 
 
 def _has_once(cls: type) -> bool:

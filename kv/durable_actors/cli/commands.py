@@ -12,12 +12,12 @@ import click
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
 from raft_actors.errors import HeadUnreachable
-from raft_actors.kv.cli.actor_findings import current_warnings, other_release_problems
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
 from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
 from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S, describe_actors, listed_actors
+from raft_actors.kv.durable_actors.cli.findings import current_warnings, other_release_problems
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.entities.caller.handles import route_to
 from raft_actors.kv.durable_actors.layout import ENTITIES

@@ -12,10 +12,10 @@ import pytest
 from click.testing import CliRunner
 
 from raft_actors import kv
-from raft_actors.kv.cli import actors
-from raft_actors.kv.cli.demo_actor import TicketsOutcome
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
+from raft_actors.kv.durable_actors.cli import commands as actors
+from raft_actors.kv.durable_actors.cli.demo_step import TicketsOutcome
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
 
@@ -195,7 +195,7 @@ def test_a_rejected_credit_is_listed_repeated_and_removed(
     kv_clock.advance(0)
     _, [row] = invoke(".entities/wallets")
     assert (row["target"], row["status"], row["attempts"]) == (".entities/wallets/bob", "waiting", 3)
-    assert (row["last_error"].startswith("PermissionError (test_cli_actors.py:"), "arguments" in row) == (True, False)
+    assert (row["last_error"].startswith("PermissionError (test_commands.py:"), "arguments" in row) == (True, False)
     assert "closed" not in CliRunner().invoke(cli, ["messages"]).stdout
     assert invoke(".entities/wallet") == invoke(".entities/wallets/ann") == (0, [])
     assert invoke(row["target"], "--repeat", row["id"]) == (0, "")

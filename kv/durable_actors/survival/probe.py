@@ -21,14 +21,13 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator, within
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.process import probing
+from raft_actors.kv.durable_actors.process import actor_internals, probing
 from raft_actors.kv.durable_actors.process.ray_process import StreamFailed
 from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
 from raft_actors.kv.durable_actors.state.warnings.losses import find_losses
+from raft_actors.kv.durable_actors.store import crash_test_store
+from raft_actors.kv.durable_actors.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS, instance_of
-from raft_actors.kv.stand_ins import crash_test_store
-from raft_actors.kv.testing.survival.monitor import CONSTRUCTOR, LISTED_MAX
-from raft_actors.network import ray_internals
 from raft_actors.network.actors import find_actor, result_of, runtime_context
 
 MONITOR_TIMEOUT_S: Final = 120.0
@@ -127,6 +126,6 @@ def attach_probe(rays_class: type, *, is_plain: bool) -> None:
     for name, entry in inspect.getmembers(rays_class, inspect.isfunction):
         if hasattr(entry, WRAPPED) and name != "__del__":
             # Ray's subclass of a durable class may have an async form of a sync method, which a plain object lacks.
-            method = getattr(ray_internals.users_class(rays_class), name) if is_plain else entry
+            method = getattr(actor_internals.users_class(rays_class), name) if is_plain else entry
             reported = within(functools.partial(_reporting, is_plain, name), method)
             setattr(rays_class, name, method if is_plain and is_generator(method) else reported)

@@ -26,11 +26,12 @@ from ray.actor import ActorHandle
 from ray.exceptions import RayActorError, RayError
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.process import actor_internals
+from raft_actors.kv.durable_actors.survival.probe import ask_monitor, attach_probe, monitor_of_job
+from raft_actors.kv.durable_actors.survival.values import outline
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
-from raft_actors.kv.testing.survival.probe import ask_monitor, attach_probe, monitor_of_job
-from raft_actors.kv.testing.survival.values import outline
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context
 from raft_actors.network.head import ask_head
@@ -96,13 +97,13 @@ def _run(order: RunOrder) -> ScenarioEnding:
         address=order.address,
         namespace=order.namespace,
         runtime_env=order.runtime_env or None,
-        job_config=ray_internals.job_with_import_path(_added_import_path()),
+        job_config=actor_internals.job_with_import_path(_added_import_path()),
         logging_level="ERROR",
     )
     ask_monitor("job", runtime_context().get_job_id())
     case: CrashTestCase = pickle.loads(order.case)
     factory: Any = ray.remote(**case.options)(case.cls) if case.options else ray.remote(case.cls)
-    attach_probe(ray_internals.class_and_options(factory)[0], is_plain=order.is_plain)
+    attach_probe(actor_internals.class_and_options(factory)[0], is_plain=order.is_plain)
     args = case.args() if callable(case.args) else case.args
     with head_timeout():
         actor = ask_head(lambda: factory.remote(*args, **case.kwargs), once=True)
@@ -122,7 +123,7 @@ def _inspect(actor: Any, ending: ScenarioEnding) -> None:
       returned now counts as having raised.
     - The actor does not answer for another reason, as when the scenario has killed it or left it busy: the run has no
       outline, which is no failure."""
-    asked = ray_internals.call_function(actor, _outline_of_actor)
+    asked = actor_internals.call_function(actor, _outline_of_actor)
     while (notes := ray.get(monitor_of_job().notes.remote(with_points=False))).is_starting:
         if ray.wait([asked], timeout=0.2)[0]:
             break

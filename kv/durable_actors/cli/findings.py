@@ -16,7 +16,7 @@ from typing import Final
 
 from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
-from raft_actors.errors import HeadUnreachable, RaftActorsError
+from raft_actors.errors import HeadUnreachable, RaftActorsError, UnsupportedEnvironment
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.admin.listing import (
     ListedActor,
@@ -42,6 +42,17 @@ _FAILED: Final = "They have failed after a change, and do not run again: repeat 
 _RAISING: Final = "They raise, and will run again: look for the cause in the actor's log, or remove them"
 _NO_COLLECTION: Final = "That collection does not exist: create it with kv.entities, or remove them"
 _NO_METHOD: Final = "The deployed class has no such ordinary method: deploy a class that has it, or remove them"
+
+
+def examine(group: str, has_keys: bool, timeout_s: float) -> tuple[list[str], list[str]]:
+    """Returns the problems and the risks from both sources. `has_keys`: whether the store's keys can be read."""
+    until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
+    with suppress(UnsupportedEnvironment):  # the doctor reports each lost ability itself
+        problems, risks = start_findings(group, timeout_s)
+    if not has_keys:
+        return problems, risks
+    stored_problems, stored_risks = stored_findings(group, max(0.0, until_s - time.monotonic()))
+    return problems + stored_problems, risks + stored_risks
 
 
 def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:

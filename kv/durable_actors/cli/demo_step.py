@@ -1,6 +1,6 @@
 """A step of the demo: a durable actor is killed in the middle of its calls, and each call takes effect exactly once.
 
-demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store is
+kv/cli/demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store is
 recording, so the demo's report shows the calls and the crash.
 """
 
@@ -89,7 +89,7 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
         [(pid, node)] = results_of([actor.process.remote()])
         calls = [actor.take.remote() for _ in range(CALL_COUNT)]
         results_of(calls[: CALL_COUNT // 3])
-        kill_process(pid, node)
+        kill_process(pid, node, tasks=["Tickets.take"])
         answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
         say(f"Killed the actor (process {pid}) with {CALL_COUNT - answered} calls in flight. Ray restarts it.")
         tickets = results_of(calls)

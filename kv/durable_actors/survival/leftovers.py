@@ -15,9 +15,10 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from raft_actors.errors import ConfigError, RaftActorsError, Timeout
-from raft_actors.kv.lifecycle import shutdown
-from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
-from raft_actors.kv.testing.survival.probe import monitor_name
+from raft_actors.kv import shutdown
+from raft_actors.kv.durable_actors.process import actor_internals
+from raft_actors.kv.durable_actors.store import CRASH_TEST_PREFIX
+from raft_actors.kv.durable_actors.survival.probe import monitor_name
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import ask_head
@@ -30,7 +31,7 @@ def clear_job(job_id: str) -> None:
     """For a job whose driver has exited. Returns when none of its actors can write to the store any more."""
     deadline_s = time.monotonic() + CLEAN_UP_S
     with head_timeout():
-        while living := [x for x, is_detached in ray_internals.actors_of_job(job_id).items() if _end(x, is_detached)]:
+        while living := [x for x, is_detached in actor_internals.actors_of_job(job_id).items() if _end(x, is_detached)]:
             if time.monotonic() > deadline_s:
                 raise Timeout(f"Ray has not ended the actors {living} of the crash test: see `ray status`")
             time.sleep(0.02)

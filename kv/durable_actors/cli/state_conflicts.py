@@ -13,22 +13,29 @@ import contextlib
 import hashlib
 from collections.abc import Iterable
 
-from raft_actors.kv.admin.backup import QueueName, SettingsName
+from raft_actors.kv import Client
 from raft_actors.kv.cli.input_files import BadLine, InputItem
 from raft_actors.kv.cli.render import json_text, to_json_types
-from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.collection_keys import PLANS
 from raft_actors.kv.durable_actors.layout import DURABLE, KEYS_AT_ONCE, ActorKeys, state_of_key
 from raft_actors.kv.errors import Conflict
 
 
-def require_no_other_state(store: Client, items: Iterable[InputItem], timeout_s: float) -> None:
+def check_dump(store: Client, items: Iterable[InputItem], timeout_s: float) -> set[str]:
+    """Returns the keys that the load must leave out. Raises `Conflict` if it would mix two moments of a state."""
+    _require_no_other_state(store, items, timeout_s)
+    # A collection's plan names its hosts. With the file's plan, the running hosts would end.
+    return {key for key, _ in store.scan_iter(PLANS, timeout_s=timeout_s)}
+
+
+def _require_no_other_state(store: Client, items: Iterable[InputItem], timeout_s: float) -> None:
     """Raises `Conflict` unless the condition above holds. `store` must not unpickle. `timeout_s`: for each page."""
     states: set[str] = set()
     digests: dict[str, bytes] = {}
     with contextlib.suppress(BadLine):  # the load itself stops at that line, and reports it
         for item in items:
             state = state_of_key(item.key)
-            if state is not None and not isinstance(item.key, QueueName | SettingsName):
+            if state is not None:
                 states.add(state)
                 digests[item.key] = _digest(item.value)
     if not states:
