@@ -1,5 +1,6 @@
 # `make docs` builds the site into build/site.
 site_name: raft-actors
+site_description: Raft as Ray actors, with fault injection and latency analysis
 site_dir: build/site
 use_directory_urls: false # so that it can be read from the disk
 exclude_docs: "*.py\n__pycache__/"
@@ -47,99 +48,88 @@ plugins:
             show_source: false
 
 nav:
-  - Start:
-      - index.md
-      - Complete programs:
-          - programs/batch-job.md
-          - programs/parameter-server.md
-          - programs/deduplicate.md
-          - programs/chat.md
-          - programs/transfers.md
+  - Home: index.md
+  - Raft and the store:
+      - Contents: store/index.md
       - quickstart.md
-      - tutorial.md
       - concepts.md
-      - performance.md
       - raft-by-experiment.md
-  - Guide:
-      - guide/index.md
-      - guide/durable-actors.md
-      - guide/durable-recipes.md
-      - guide/entities.md
-      - guide/agents.md
-      - guide/outliving-the-cluster.md
-      - guide/keys-and-values.md
-      - guide/expiry-and-quota.md
-      - guide/transactions.md
-      - guide/locks-and-leases.md
-      - guide/queues.md
-      - guide/watches.md
-      - guide/rate-limits-and-settings.md
-      - guide/asyncio.md
-      - guide/serve-tasks.md
-      - guide/optuna.md
-      - guide/testing.md
-      - guide/crash-tests.md
-      - guide/state-machine.md
-      - guide/ruaft.md
-      - guide/fault-injection.md
-      - guide/fault-experiments.md
-      - guide/simulation.md
-      - guide/analysing-a-run.md
-  - Operations:
-      - operations/index.md
-      - operations/deploying.md
-      - operations/autoscaling.md
-      - operations/kubernetes.md
-      - operations/buckets.md
-      - operations/security.md
-      - operations/monitoring.md
-      - operations/durable-actors.md
-      - operations/backup.md
-      - operations/restore-drill.md
-      - operations/upgrade.md
-      - operations/upgrade-to-2.md
-      - operations/membership.md
-      - operations/shell.md
-      - operations/replace-a-member.md
-      - operations/recover-from-a-lost-majority.md
-      - operations/restore-to-a-point-in-time.md
-      - operations/replace-the-head.md
-      - operations/full-disks.md
-      - operations/troubleshooting.md
-  - Reference:
-      - reference/calls.md
-      - reference/guarantees.md
-      - reference/errors.md
-      - reference/command-line.md
-      - reference/configuration.md
-      - reference/runs.md
-      - reference/durable-contract.md
-      - The guide in detail:
-          - reference/durable-actors.md
+      - performance.md
+      - Faults and latencies:
+          - guide/simulation.md
+          - guide/fault-experiments.md
+          - guide/fault-injection.md
+          - guide/analysing-a-run.md
+          - reference/runs.md
+      - Guide:
+          - guide/index.md
+          - guide/keys-and-values.md
+          - guide/expiry-and-quota.md
+          - guide/transactions.md
+          - guide/locks-and-leases.md
+          - guide/queues.md
+          - guide/watches.md
+          - guide/rate-limits-and-settings.md
+          - guide/asyncio.md
+          - guide/serve-tasks.md
+          - guide/optuna.md
+          - guide/testing.md
+          - guide/state-machine.md
+          - guide/ruaft.md
+      - Operations:
+          - operations/index.md
+          - operations/deploying.md
+          - operations/autoscaling.md
+          - operations/kubernetes.md
+          - operations/security.md
+          - operations/monitoring.md
+          - operations/upgrade.md
+          - operations/upgrade-to-2.md
+          - operations/membership.md
+          - operations/full-disks.md
+          - operations/troubleshooting.md
+      - Archives and recovery:
+          - operations/recovery.md
+          - guide/outliving-the-cluster.md
+          - operations/buckets.md
+          - operations/backup.md
+          - operations/shell.md
+          - operations/restore-drill.md
+          - operations/replace-a-member.md
+          - operations/replace-the-head.md
+          - operations/recover-from-a-lost-majority.md
+          - operations/restore-to-a-point-in-time.md
           - reference/archive.md
-          - reference/keys-and-values.md
-          - reference/pickles.md
-          - reference/transactions.md
-          - reference/locks.md
-          - reference/queues.md
-          - reference/serve-tasks.md
-      - Operations in detail:
-          - reference/deployment.md
-          - reference/membership.md
-          - reference/member-states.md
-          - reference/backup-and-recovery.md
           - reference/buckets.md
+          - reference/backup-and-recovery.md
           - reference/lost-head.md
-          - reference/metrics.md
-          - reference/load-formats.md
-          - reference/security.md
+          - internals/design/archive.md
+      - Reference:
+          - reference/calls.md
+          - reference/guarantees.md
+          - reference/errors.md
+          - reference/command-line.md
+          - reference/configuration.md
+          - The guide in detail:
+              - reference/keys-and-values.md
+              - reference/pickles.md
+              - reference/transactions.md
+              - reference/locks.md
+              - reference/queues.md
+              - reference/serve-tasks.md
+          - Operations in detail:
+              - reference/deployment.md
+              - reference/membership.md
+              - reference/member-states.md
+              - reference/metrics.md
+              - reference/load-formats.md
+              - reference/security.md
       - Python API:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
           - reference/api/types.md
           - reference/api/admin.md
-          - reference/api/durable-actors.md
           - reference/api/serve.md
           - reference/api/optuna.md
           - reference/api/testing.md
@@ -148,19 +138,39 @@ nav:
           - reference/api/faults.md
           - reference/api/analysis.md
           - reference/api/exceptions.md
-  - Internals:
-      - internals/architecture.md
-      - Design:
+      - Internals:
+          - internals/architecture.md
+          - internals/design/client.md
+          - internals/design/keeper.md
+          - internals/invariants.md
+          - internals/divergence.md
+          - internals/formats.md
+          - internals/hazards.md
+          - internals/testing.md
+          - internals/test-results.md
+          - Decisions: internals/adr/index.md
+      - Glossary: internals/glossary.md
+  - Durable actors:
+      - Contents: durable/index.md
+      - guide/durable-actors.md
+      - tutorial.md
+      - Complete programs:
+          - programs/batch-job.md
+          - programs/parameter-server.md
+          - programs/deduplicate.md
+          - programs/chat.md
+          - programs/transfers.md
+      - Guide:
+          - guide/durable-recipes.md
+          - guide/entities.md
+          - guide/agents.md
+          - guide/crash-tests.md
+          - operations/durable-actors.md
+      - Reference:
+          - reference/durable-contract.md
+          - reference/durable-actors.md
+          - Python API: reference/api/durable-actors.md
+      - Internals:
           - internals/design/durable-actors.md
           - internals/design/entities.md
-          - internals/design/keeper.md
-          - internals/design/archive.md
-          - internals/design/client.md
-      - internals/invariants.md
-      - internals/divergence.md
-      - internals/formats.md
-      - internals/hazards.md
-      - internals/testing.md
-      - internals/test-results.md
-      - internals/glossary.md
-      - Decisions: internals/adr/index.md
+      - Glossary: durable/glossary.md

@@ -1,4 +1,4 @@
-"""Raft peers as Ray actors: a replicated, durable, linearizable state machine on a running Ray cluster.
+"""Raft as Ray actors, with fault injection and latency analysis: a replicated, durable, linearizable state machine.
 
 Most programs use the key-value store that is built on this package. It has locks, queues and watches: see `help(kv)`.
 

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import CHAT_MODULE, GUIDE, PROGRAM_PAGES
+from tests.support.repository.blocks import CHAT_MODULE, DOCS, GUIDE, PROGRAM_PAGES
 from tests.support.repository.documents import (
     DOCUMENTS,
+    LINK,
     ROOT,
     missing_commands,
     missing_links,
@@ -40,6 +43,26 @@ def missing_files(document: Path) -> list[str]:
     return [file for file in FILE.findall(document.read_text()) if not (ROOT / file).exists()]
 
 
+def section_of_the_site(*titles: str) -> Any:
+    section = yaml.load((ROOT / "mkdocs.yml").read_text(), yaml.BaseLoader)["nav"]
+    for title in titles:
+        [section] = [entry[title] for entry in section if isinstance(entry, dict) and title in entry]
+    return section
+
+
+def pages_of(section: Any) -> list[Path]:
+    """The pages of a section of the site, in order. The site makes a missing index.md from its folder."""
+    if isinstance(section, str):
+        page = DOCS / section
+        return [page if page.exists() else page.parent]
+    entries = section.values() if isinstance(section, dict) else section
+    return [page for entry in entries for page in pages_of(entry)]
+
+
+def linked_pages(page: Path, text: str) -> set[Path]:
+    return {(page.parent / link.partition("#")[0]).resolve() for link in LINK.findall(text)}
+
+
 @pytest.mark.parametrize("document", DOCUMENTS, ids=ids)
 class TestEveryDocument:
     def test_relative_links_resolve(self, document: Path) -> None:
@@ -63,6 +86,19 @@ class TestEveryDocument:
         blocks = re.findall(r"^ *```(\w*)\n(.*?)^ *```", document.read_text(), re.MULTILINE | re.DOTALL)
         lines = [line for kind, code in blocks if kind not in ("text", "json") for line in code.splitlines()]
         assert not [line for line in lines if len(line) > CODE_CHARACTERS_MAX]
+
+
+@pytest.mark.parametrize("book", ["Raft and the store", "Durable actors"])
+def test_the_index_of_a_book_lists_all_its_pages(book: str) -> None:
+    """`make docs` fails if a page is missing from the navigation."""
+    index, *pages = pages_of(section_of_the_site(book))
+    assert not set(pages) - linked_pages(index, index.read_text())
+
+
+def test_each_page_on_archives_and_recovery_begins_with_a_link_to_the_table() -> None:
+    table, *pages = pages_of(section_of_the_site("Raft and the store", "Archives and recovery"))
+    first_paragraphs = {page: page.read_text().split("\n\n")[1] for page in pages}
+    assert not [ids(page) for page, text in first_paragraphs.items() if table not in linked_pages(page, text)]
 
 
 def test_the_site_wraps_a_line_of_code_that_does_not_fit() -> None:

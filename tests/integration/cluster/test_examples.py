@@ -14,7 +14,7 @@ import pytest
 from tests.integration.libraries.guests import SERVE_CAP
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
-from tests.support.repository.blocks import CHAT_MODULE, PAGES_ON_RAY, PROGRAM_PAGES, SWEEP, blocks
+from tests.support.repository.blocks import CHAT_MODULE, PAGES_ON_RAY, PROGRAM_PAGES, README, SWEEP, blocks, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -68,12 +68,11 @@ def test_example_prints_what_its_text_says(example: Path, environment: dict[str,
 
 @pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow_cluster)])
 def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
-    readme = REPOSITORY / "README.md"
-    code, output = blocks(readme, "python"), blocks(readme, "text")
+    code, output = ("".join(each_block(README, kind)[1:]) for kind in ("python", "text"))
     assert "SIGKILL" in code, "the README shows no example that kills the leader"
-    assert "A second run prints 3 and 4" in readme.read_text()
+    assert "A second run prints 3 and 4" in README.read_text()
     program = tmp_path / "readme.py"
-    second_output = output.replace("1\n2\n", "3\n4\n").replace("1 in the history", "2 in the history")
+    second_output = output.replace("1\n2\n", "3\n4\n")
     for run, expected in enumerate([output, second_output][:runs], start=1):
         program.write_text(code.replace("kv.shutdown()", "kv.shutdown(delete_data=True)") if run == runs else code)
         assert printed_by(program, environment) == expected
@@ -81,7 +80,7 @@ def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, env
 
 @pytest.mark.slow_cluster
 def test_each_step_of_the_readmes_experiment_can_be_a_script(tmp_path: Path, environment: dict[str, str]) -> None:
-    imports, *steps = filter(None, blocks(REPOSITORY / "README.md", "py").splitlines())
+    imports, *steps = filter(None, blocks(README, "py").splitlines())
     on_ray = [step for step in steps if "analysis." not in step]
     program = tmp_path / "step.py"
     for step in on_ray:

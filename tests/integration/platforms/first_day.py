@@ -44,9 +44,9 @@ def check_the_install() -> None:
 
 
 def run_the_readmes_example(readme: Path) -> None:
-    """Its Python blocks are one program, and its text blocks are what that prints."""
+    """After the simulation, its Python blocks are one program, and its text blocks are what that prints."""
     code, output = (
-        "".join(re.findall(rf"```{kind}\n(.*?)```", readme.read_text(), re.S)) for kind in ("python", "text")
+        "".join(re.findall(rf"```{kind}\n(.*?)```", readme.read_text(), re.S)[1:]) for kind in ("python", "text")
     )
     assert "SIGKILL" in code, "the README shows no example that kills the leader"
     Path("example.py").write_text(code)

@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
+README = DOCS.parent / "README.md"
+"""Its first program is a simulation. The other blocks form one program, which runs on Ray."""
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
 SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
 RUN_ELSEWHERE = (

@@ -1,4 +1,4 @@
-"""docs/guide/simulation.md prints what it says, and its test finds both bugs."""
+"""The README's experiment and docs/guide/simulation.md print what they say, and the guide's test finds both bugs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.repository.blocks import DOCS, each_block
+from tests.support.repository.blocks import DOCS, README, each_block
 
 pytestmark = pytest.mark.long
 
@@ -30,6 +30,11 @@ def failures(code: str) -> list[str]:
             except AssertionError as failure:
                 lines.append(f"FAILED test_log.py::{test.__name__}[{log.__name__}-{seed}] - AssertionError: {failure}")
     return lines
+
+
+def test_the_readme_begins_with_an_experiment_that_prints_what_it_says(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(each_block(README, "python")[0], {})
+    assert capsys.readouterr().out == each_block(README, "text")[0]
 
 
 def test_the_programs_print_what_the_page_says(
