@@ -19,7 +19,6 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 RUN    := $(BIN)/python -m
 PYTEST := $(RUN) pytest
-SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 # `$(call install,ENVIRONMENT,ARGUMENTS)` installs pinned packages. uv is several times as fast as pip, but does not read
@@ -84,6 +83,17 @@ clean: ## Delete build output, caches and the virtual environment.
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	find raft_actors kv analysis tests docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
+##@ What a contributor needs
+
+verify: lint ## Before a commit: lint, and the short tests that need no Ray.
+	$(PYTEST) -q -n 2 --tier=quick,default --lane=main,kv,cpu_only
+
+test: $(STAMP) ## Before a pull request: the quick tests, which cover every public call, also on Ray. ## ARGS=--shuffle=7
+	@$(call run-parts,quick quick-kv quick-on-ray)
+
+release-check: ## Before a release: the checks that are too slow for CI, in over two hours. ## PARTS='test-macos test-pickles'
+	@bash .ci/steps $(PARTS)
+
 ##@ Code checks
 
 lint: $(STAMP) ## Check style, formatting, imports and types, without changing any file.
@@ -103,15 +113,9 @@ fix: $(STAMP) ## Format the code, and fix the lint errors that ruff can fix.
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-verify: lint ## Run lint and the short tests that need no Ray.
-	$(PYTEST) -q -n 2 -m 'not cluster and not long' --ignore=tests/integration/cluster
+##@ More tests
 
-##@ Tests
-
-test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster. ## ARGS=--shuffle=7
-	@$(call run-parts,quick quick-kv quick-on-ray)
-
-test-rest: $(STAMP) ## Run the tests that `make test` leaves out: long ones, and those of internal parts.
+test-rest: $(STAMP) ## Run the tests that CI adds to `make test`: long ones, and those of internal parts.
 	@$(call run-parts,$(REST:part-%=%))
 
 # Runs the parts side by side, and ends with one line for all. A part leaves its report, and a file `.ok` if it passes.
@@ -119,41 +123,37 @@ run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
 	$(MAKE) --no-print-directory --jobs --keep-going $(1:%=part-%); \
 	$(RUN) tests.summary $$(($$(date +%s) - start)) $(1:%=build/tests/%.xml)
 
-# The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
-# The tests on Ray use at most two workers: on two cores, more Ray clusters slow each other down until starts time out.
-# The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
-# The tests without Ray are split by folder, because each worker of pytest-xdist would import all test files.
-CPU_ONLY := tests/simulation $(addprefix tests/unit/,core protocol kv/protocol kv/server archive/test_retention.py \
-	storage/test_crashes.py storage/test_damage.py analysis/test_figures.py analysis/test_key_model.py \
-	analysis/test_fast_checker.py analysis/test_write_order_oracle.py)
+# A test's markers decide its tier and its lane (tests/support/tiers.py). `make part-long` runs one part.
+# The parts run in parallel, because the tests on Ray spend much of their time waiting.
+# Those tests use at most two workers: on two cores, more Ray clusters slow each other down until starts time out.
 REST := $(filter-out $(WITHOUT),part-long part-long-kv part-long-on-ray part-cpu-only)
-ON_RAY := tests/integration/cluster tests/repository
-part.quick        = $(PYTEST) -m 'quick and not cluster' --ignore=tests/integration --ignore=tests/unit/kv
-part.quick-kv     = $(PYTEST) -m 'quick and not cluster' tests/unit/kv
-part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' tests/integration/cluster
-part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster tests/unit/kv $(CPU_ONLY))
-part.long-kv      = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,$(CPU_ONLY)) tests/unit/kv
-part.long-on-ray  = $(PYTEST) -n 2 --dist loadfile -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
-part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
+part.quick        = $(PYTEST) --tier=quick --lane=main,cpu_only
+part.quick-kv     = $(PYTEST) --tier=quick --lane=kv
+part.quick-on-ray = $(PYTEST) --tier=quick --lane=cluster
+part.long         = $(PYTEST) --tier=default,long --lane=main
+part.long-kv      = $(PYTEST) --tier=default,long --lane=kv
+part.long-on-ray  = $(PYTEST) --tier=default,long --lane=cluster -n 2 --dist loadfile
+part.cpu-only     = nice -n 19 $(PYTEST) --tier=default,long --lane=cpu_only -n 2 --dist worksteal \
+	-o timeout=1800 -o faulthandler_timeout=0
 
 part-%: $(STAMP)
 	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) -q --junitxml=build/tests/$*.xml $(ARGS)
 	@touch build/tests/$*.ok
 
-test-floor: build/floor.txt ## Run all tests with the oldest supported version of Ray.
+test-floor: build/floor.txt ## Run CI's tests with the oldest supported version of Ray.
 	$(MAKE) test test-rest VENV=build/floor CONSTRAINTS=$<
 
 build/floor.txt: pyproject.toml constraints.txt
 	mkdir -p build
 	sed "s/^ray==.*/ray==$$(sed -n 's/.*"ray>=\([0-9.]*\),.*/\1/p' pyproject.toml).*/" constraints.txt > $@
 
-test-newest-ray: ## Run all tests with the newest release of Ray.
+test-newest-ray: ## Run CI's tests with the newest release of Ray.
 	rm -rf build/newest-ray && mkdir -p build
 	grep -v '^ray==' constraints.txt > build/newest-ray.txt
 	$(MAKE) test test-rest VENV=build/newest-ray CONSTRAINTS=build/newest-ray.txt
 
-test-slow-clusters: $(STAMP) ## Run the slow tests on Ray, which `make test test-rest` leaves out. ## ARGS='-k backup'
-	$(PYTEST) -m slow_cluster tests/integration/cluster $(ARGS)
+test-slow-clusters: $(STAMP) ## Run the slow tests on Ray, which CI leaves out. ## ARGS='-k backup'
+	$(PYTEST) --tier=slow_cluster $(ARGS)
 
 test-libraries: build/libraries/.extras ## Test the store in Ray Data, Serve, Tune and Train, submitted jobs and a notebook.
 	build/libraries/bin/python -m pytest tests/integration/libraries $(ARGS)
@@ -252,9 +252,6 @@ constraints: $(VENV)/.created ## Renew constraints.txt with the newest versions 
 	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --group installer --group dev --group docs $(UPGRADE) \
 		--python $(BIN)/python --python-version 3.11 --no-annotate --custom-compile-command 'make constraints' \
 		--output-file constraints.txt
-
-release-check: ## Run the checks that are too slow for CI, in over two hours. Each part is a target too. ## PARTS='test-macos test-pickles'
-	@bash .ci/steps $(PARTS)
 
 release-data: $(STAMP) ## Write this release's archive, backup, crashed data directory and pickles, which later releases must read.
 	rm -f tests/support/releases/*.dev*  # or a development version would count as the release before

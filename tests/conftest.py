@@ -8,7 +8,6 @@ import secrets
 import signal
 import sys
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -31,65 +30,26 @@ if as_macos.VARIABLE in os.environ:
     as_macos.imitate()
 
 # pyproject.toml turns the loading of installed plugins off.
-pytest_plugins = ["raft_actors.kv.pytest_plugin", "tests.support.leaks", "tests.support.reporting"]
+pytest_plugins = [
+    "raft_actors.kv.pytest_plugin",
+    "tests.support.leaks",
+    "tests.support.reporting",
+    "tests.support.tiers",
+]
 
 # A failure must repeat on any machine, however busy the machine is.
 settings.register_profile("repeatable", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
 
 
-TESTS = Path(__file__).parent
-QUICK_FILES = {
-    "unit": "macos",
-    "unit/analysis": (
-        "actors availability check command_line fault_experiments latency messages porcupine replication timeline"
-    ),
-    "unit/cli": "*",
-    "unit/cluster": "recovery_plan",
-    "unit/core": "*",
-    "unit/faults": "*",
-    "unit/faults/model": "plan profiles",
-    "unit/kv": "aio backup bad_input client consistency errors expiry prefixes quota release_data timeouts waiting",
-    "unit/kv/durable_actors": (
-        "commands copying entities entity_frames lists messages once resumable state survival write_behind"
-    ),
-    "unit/kv/recipes": "counters elections handles leases locks peek queues rate_limiters transactions watch",
-    "unit/optuna": "*",
-    "unit/serve": "autoscaling batches consumer tasks",
-    "unit/storage": "backups contract directory golden snapshots",
-    "unit/testing": "*",
-    "repository": "analysis_document",
-    "simulation/scenarios": "*",
-    "integration/cluster": (
-        "cli durable_actors durable_methods durable_restarts entities every_call faults fixtures store"
-    ),
-}
-"""By folder: each word NAME stands for the file `test_NAME.py`."""
-QUICK = frozenset(
-    path
-    for folder, names in QUICK_FILES.items()
-    for name in names.split()
-    for path in (TESTS / folder).glob(f"test_{name}.py")
-)
-"""What `make test` runs, except for the tests with the marker `long`: Raft's rules, the log, and all public calls."""
-QUICK_FOLDERS = frozenset(folder for path in QUICK for folder in path.parents)
 CLUSTER_TIMEOUT_S = 600
 """The time limit of a test on Ray. A busy machine takes minutes to start a few groups."""
 
 
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """A run of only quick tests does not even import the other files, which would cost each worker many seconds."""
-    if config.getoption("markexpr").startswith("quick and ") and collection_path not in QUICK:
-        return None if collection_path in QUICK_FOLDERS else True
-    return None
-
-
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Adds the markers by which the Makefile selects tests and macOS skips some, and a longer time limit on Ray."""
+    """Marks the tests of buckets, skips on macOS what only Linux has, and gives a test on Ray more time."""
     for item in items:
-        if item.path in QUICK and not item.get_closest_marker("long"):
-            item.add_marker("quick")
         if as_macos.IS_MACOS and (mark := item.get_closest_marker("linux")):
             item.add_marker(pytest.mark.skip(reason=f"only Linux has {mark.args[0]}"))
         if "s3_endpoint" in getattr(item, "fixturenames", ()):

@@ -28,17 +28,23 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make verify
 
-  test:
-    name: test (real Ray)
+  ci:
+    name: .ci/run (lint, manual, tests on Ray)
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make test
-      - run: make test-rest
+      - run: .ci/run
+      - if: failure() || cancelled() # a run that times out never prints its background's log
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs
+          path: |
+            build/background.log
+            build/tests
 
   macos:
     name: test (macOS, experimental)

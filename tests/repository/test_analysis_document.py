@@ -13,6 +13,8 @@ from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.repository.blocks import blocks
 
+pytestmark = pytest.mark.quick
+
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "runs.md"
 GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
 MS = 1_000_000

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -30,15 +32,16 @@ def pythons_by_command() -> dict[str, list[str]]:
 
 
 class TestTheWorkflow:
-    def test_calls_only_existing_make_targets(self) -> None:
+    def test_calls_only_the_ci_script_and_existing_make_targets(self) -> None:
         targets = re.findall(r"^([a-z-]+):", read("Makefile"), re.MULTILINE)
-        assert set(pythons_by_command()) <= {f"make {target}" for target in targets}
+        assert set(pythons_by_command()) <= {".ci/run", *(f"make {target}" for target in targets)}
 
     def test_verifies_each_supported_python_and_tests_on_one(self) -> None:
         classifiers = tomllib.loads(read("pyproject.toml"))["project"]["classifiers"]
         supported = re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))
         pythons = pythons_by_command()
         assert pythons["make verify"] == supported
+        assert pythons[".ci/run"] in [[version] for version in supported]
         assert pythons["make test"] in [[version] for version in supported]
 
 
@@ -56,6 +59,21 @@ def test_a_failed_step_fails_ci_and_each_step_has_its_time(tmp_path: Path) -> No
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert re.findall(r"(\w+) in +\d+ s: make exit CODE=(\d)", done.stdout) == [("FAILED", "1"), ("passed", "0")]
+
+
+def test_ci_runs_the_readmes_test_command_and_fails_with_any_of_its_steps(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    (tmp_path / "make").write_text('#!/bin/sh\nshift\necho "$*" >> steps\ntest "$*" != "$FAILING"\n')
+    (tmp_path / "make").chmod(0o755)
+
+    def exit_code(failing: str) -> int:
+        environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": "python3", "FAILING": failing}
+        return subprocess.run([tmp_path / ".ci/run"], env=environment, capture_output=True, check=False).returncode
+
+    assert exit_code(failing="") == 0
+    steps = (tmp_path / "steps").read_text().splitlines()
+    assert {"lint", "docs", "test", "test-rest", "part-cpu-only"} <= {step.split()[0] for step in steps}
+    assert [step for step in steps if exit_code(failing=step) == 0] == []
 
 
 def test_the_constraints_hold_only_versions() -> None:

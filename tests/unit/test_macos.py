@@ -24,6 +24,8 @@ from raft_actors.protocol.application_messages import listener_address
 from raft_actors.relay.bundles import relay_address
 from tests.support import as_macos
 
+pytestmark = pytest.mark.quick
+
 ADDRESS = system.socket_address("test")
 
 

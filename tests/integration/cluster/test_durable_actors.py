@@ -31,7 +31,7 @@ from raft_actors.kv.durable_actors.process import ray_process
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 STORE = "durable"
 CONFIG = kv.Config(raft=FAST)

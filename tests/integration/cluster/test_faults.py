@@ -49,7 +49,7 @@ from tests.support.cluster.world import (
 )
 from tests.support.simulation import programs
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 NAME = "faulted"
 CONFIG = kv.Config(raft=RaftConfig(**{**FAST.to_dict(), "snapshot_log_bytes": 300_000}))

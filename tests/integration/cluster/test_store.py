@@ -42,7 +42,7 @@ from tests.support.cluster.world import (
     shutting_down,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 NAME = "store"
 SLOW_S = 20.0

@@ -21,7 +21,7 @@ import xxhash
 from tests.support.cluster.bare_nodes import PREAMBLE, BareCluster, bare_cluster, reported
 from tests.support.cluster.world import REPOSITORY
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
 
 FIRST_JOB = """
 import raft_actors, machines

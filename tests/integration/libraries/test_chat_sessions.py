@@ -28,6 +28,8 @@ from raft_actors.kv.testing import ManualClock
 from tests.support.cluster.world import eventually
 from tests.support.repository.blocks import DOCS
 
+pytestmark = pytest.mark.libraries
+
 EXAMPLES = DOCS / "examples"
 DAY_S = 86400
 

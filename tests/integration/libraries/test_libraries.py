@@ -16,7 +16,7 @@ from tests.integration.libraries.guests import PROGRAM_S, check_program
 from tests.support.cluster.programs import joining_environment
 from tests.support.repository.blocks import DOCS, blocks, each_block
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize(

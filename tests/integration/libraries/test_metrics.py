@@ -25,7 +25,7 @@ from tests.support.cluster.world import eventually
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
 needs_prometheus = pytest.mark.skipif(shutil.which("prometheus") is None, reason="apt-get install prometheus")
-pytestmark = [pytest.mark.cluster, needs_prometheus]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, needs_prometheus]
 
 
 @contextlib.contextmanager

@@ -33,6 +33,7 @@ from tests.support.cluster.world import eventually
 from tests.support.repository.blocks import CHAT_MODULE
 
 pytestmark = [
+    pytest.mark.libraries,
     pytest.mark.cluster,
     pytest.mark.usefixtures("whole_ray"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning:ray"),

@@ -10,7 +10,7 @@ import pytest
 from raft_actors import analysis
 from tests.support.cluster.bare_nodes import PREAMBLE, BareCluster, bare_cluster, python_without_our_packages, reported
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
 
 START = """
 import logging.handlers

@@ -20,6 +20,7 @@ from raft_actors import kv
 from tests.integration.libraries.guests import PROGRAM_S
 
 pytestmark = [
+    pytest.mark.libraries,
     pytest.mark.cluster,
     pytest.mark.usefixtures("whole_ray"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning:ray"),

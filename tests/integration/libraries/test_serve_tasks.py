@@ -35,7 +35,7 @@ from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, sh
 from tests.support.process_threads import end_loop
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 
-pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 
 STORE = "tasks"
 TTL_S = 5

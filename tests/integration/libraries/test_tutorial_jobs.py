@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.bare_nodes import bare_cluster
 from tests.support.repository.tutorial import PAGE, follow
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1800)]
 
 ON_A_RUNNING_CLUSTER = {
     "--crash\nrm -r ~/raft-tutorial/data\n": "--crash\n",

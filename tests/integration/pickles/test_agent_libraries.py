@@ -17,7 +17,7 @@ from raft_actors.kv.testing import ManualClock
 from tests.support.kv.boxes import box
 from tests.support.repository.blocks import DOCS, each_block
 
-pytestmark = [pytest.mark.usefixtures("kv_store"), pytest.mark.filterwarnings("ignore")]
+pytestmark = [pytest.mark.libraries, pytest.mark.usefixtures("kv_store"), pytest.mark.filterwarnings("ignore")]
 agents = pytest.importorskip("agents")
 responses = pytest.importorskip("openai.types.responses")
 langchain_tools = pytest.importorskip("langchain_core.tools")

@@ -18,7 +18,12 @@ from tests.integration.cluster.conftest import forked_drivers, ray_cluster  # no
 from tests.support.cluster.world import FAST, PATIENCE_S
 from tests.support.kv.crash_subjects import three_steps
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("forked_drivers")]
+pytestmark = [
+    pytest.mark.libraries,
+    pytest.mark.cluster,
+    pytest.mark.slow_cluster,
+    pytest.mark.usefixtures("forked_drivers"),
+]
 
 
 class Words(collections.Counter[str]):

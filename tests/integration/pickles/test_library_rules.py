@@ -26,7 +26,7 @@ histogram = pytest.importorskip("hdrh.histogram")
 pydantic = pytest.importorskip("pydantic")
 rtree = pytest.importorskip("rtree")
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.libraries, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import kv
 
-pytestmark = pytest.mark.usefixtures("kv_store")
+pytestmark = [pytest.mark.libraries, pytest.mark.usefixtures("kv_store")]
 expiringdict = pytest.importorskip("expiringdict")
 statemachine = pytest.importorskip("statemachine")
 

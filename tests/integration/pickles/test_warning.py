@@ -18,7 +18,12 @@ from raft_actors.kv.pickling import pickles, type_rules
 
 pytest.importorskip("torch")
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
+pytestmark = [
+    pytest.mark.libraries,
+    pytest.mark.cluster,
+    pytest.mark.timeout(600),
+    pytest.mark.filterwarnings("ignore"),
+]
 
 MODULES = """argparse array bidict boltons.cacheutils boltons.dictutils boltons.setutils cachetools collections
 configparser datetime dateutil.relativedelta decimal difflib email expiringdict fractions functools gymnasium

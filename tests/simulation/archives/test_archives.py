@@ -17,6 +17,8 @@ from tests.simulation.archives.stepwise import EPISODES, OPTIONS
 from tests.simulation.archives.world import World
 from tests.simulation.cluster.simulation import WorldFailed
 
+pytestmark = pytest.mark.cpu_only
+
 SAMPLE = [
     *((RANDOM, seed) for seed in range(1, 5)),
     *((DRAINS, seed) for seed in range(1, 4)),

@@ -16,6 +16,8 @@ from tests.simulation.archives.stepwise import lose_the_last_write
 from tests.simulation.archives.world import Options, World
 from tests.simulation.cluster.ray import Machine
 
+pytestmark = pytest.mark.cpu_only
+
 
 def lose_nodes_when(cluster: Cluster, is_due: Callable[[], object], *positions: int) -> None:
     """Empty machines replace the cluster's machines at these positions, at the first call at which that is due."""

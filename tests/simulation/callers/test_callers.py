@@ -15,6 +15,8 @@ from raft_actors import kv
 from tests.simulation.callers.users import USERS
 from tests.simulation.callers.world import World
 
+pytestmark = pytest.mark.cpu_only
+
 SEEDS = range(12)
 MUST_BE_SEEN = {
     "permits": ("try rejected", "withdrawn", "withdrawal found a grant", "caller: Timeout, unknown"),

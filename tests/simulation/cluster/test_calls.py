@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import inspect
 
+import pytest
+
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper.ports import Nodes
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.restorers import Restorers
 from tests.simulation.cluster import calls
+
+pytestmark = pytest.mark.cpu_only
 
 
 def test_every_method_of_a_port_is_known_to_change_something_or_not() -> None:

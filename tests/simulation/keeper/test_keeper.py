@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from raft_actors.cluster import phases
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE
 from tests.simulation.keeper.world import World
+
+pytestmark = pytest.mark.cpu_only
 
 PROCEDURES = (
     *("start_over", "_admit_data", "_survey_reviewed_nodes", "_directories_of_other_clusters", "_newest_directory"),

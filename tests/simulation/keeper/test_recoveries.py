@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from raft_actors.cluster import phases
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE, RecoveryWorld
+
+pytestmark = pytest.mark.cpu_only
 
 
 def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:

@@ -10,6 +10,8 @@ from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
 from tests.unit.cluster.options import options_of
 
+pytestmark = pytest.mark.cpu_only
+
 
 class Schedule(ModelWorld):
     """A world without random incidents."""

@@ -18,6 +18,8 @@ from tests.simulation.cluster.model.world import WITH_ARCHIVE
 from tests.simulation.repairs.bad_disks import fail_member
 from tests.simulation.repairs.scenario import BY_ZONE, Scenario
 
+pytestmark = pytest.mark.cpu_only
+
 
 def lose(world: Scenario, count: int) -> tuple[str, list[str]]:
     """Ends the last machines one after the other. Returns all that a start then says, and the commands in that text."""

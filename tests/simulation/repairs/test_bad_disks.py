@@ -16,6 +16,8 @@ from tests.simulation.cluster.ray import Machine
 from tests.simulation.repairs.bad_disks import BadDiskWorld, fail_member, heal_disk, spoil_disk
 from tests.simulation.repairs.scenario import BY_ZONE, Scenario
 
+pytestmark = pytest.mark.cpu_only
+
 
 def member_on(world: Scenario, machine: Machine) -> Directory:
     group = world.model.serving()

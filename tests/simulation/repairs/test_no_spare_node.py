@@ -11,6 +11,8 @@ from raft_actors.cluster.keeper import demand
 from tests.simulation.cluster.model.world import WITH_ARCHIVE
 from tests.simulation.repairs.scenario import BY_ZONE, ZONE, Scenario
 
+pytestmark = pytest.mark.cpu_only
+
 
 @pytest.mark.parametrize("notice_s", [5, 30, 120, math.inf])
 def test_a_drain_and_then_a_death_bring_one_machine_each(notice_s: float) -> None:

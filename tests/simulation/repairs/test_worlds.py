@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from typing import get_args
 
+import pytest
+
 from raft_actors.cluster.keeper.repairs import RepairKind
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.repairs.bad_disks import BadDiskWorld
 from tests.simulation.repairs.world import World
+
+pytestmark = pytest.mark.cpu_only
 
 MUST_BE_SEEN = {
     *get_args(RepairKind),

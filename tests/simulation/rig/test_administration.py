@@ -10,6 +10,8 @@ from raft_actors.core.events import AddMember, RemoveMember
 from raft_actors.core.types import MemberId
 from tests.simulation.rig.rig import Group
 
+pytestmark = pytest.mark.cpu_only
+
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 def test_leadership_moves_in_one_exchange_without_a_timeout(size: int) -> None:

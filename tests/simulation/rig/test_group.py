@@ -12,6 +12,8 @@ from tests.simulation.rig.disks import Disks, FaultyDisks, MemoryDisks, RealDisk
 from tests.simulation.rig.rig import Group
 from tests.support.application.builders import attempt, done
 
+pytestmark = pytest.mark.cpu_only
+
 SIZES = [1, 2, 3, 4, 5]
 
 

@@ -24,6 +24,8 @@ from tests.simulation.rig.rig import Group
 from tests.support.application.builders import attempt, done
 from tests.support.storage.faulty_files import Change, some
 
+pytestmark = pytest.mark.cpu_only
+
 SECTOR_BYTES = 512
 
 

@@ -5,11 +5,15 @@ The number in a class name is that of the schedule in docs/internals/hazards.md.
 
 from __future__ import annotations
 
+import pytest
+
 from raft_actors.application.settings import SessionLimits
 from raft_actors.protocol.batches import Retired, SessionExpired
 from raft_actors.protocol.client_messages import Attempt
 from tests.simulation.rig.rig import Group
 from tests.support.application.builders import attempt_at, batch, done
+
+pytestmark = pytest.mark.cpu_only
 
 
 def attempt(sequence: int, *, by: str = "c", number: int = 1, opens: int | None = 0, acked_below: int = 0) -> Attempt:

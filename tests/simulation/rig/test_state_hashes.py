@@ -14,6 +14,8 @@ from raft_actors.protocol.application_messages import InDoubt, Started
 from tests.simulation.rig.rig import Group
 from tests.support.application.builders import Journal, replace_machine
 
+pytestmark = pytest.mark.cpu_only
+
 INTERVAL = 4
 
 

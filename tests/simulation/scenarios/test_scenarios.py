@@ -24,6 +24,8 @@ import pytest
 from tests.simulation.scenarios.commands import COMMANDS
 from tests.simulation.scenarios.scene import Scene
 
+pytestmark = pytest.mark.quick
+
 HERE = Path(__file__).parent
 REWRITE = "RAFT_SCENARIOS_REWRITE"
 SEPARATOR = "----"

@@ -19,6 +19,8 @@ from tests.campaigns.catalogue.service_world import LIMITS, ServiceWorld
 from tests.campaigns.catalogue.sim_lab import play_row
 from tests.simulation.sim.collector import each_seed
 
+pytestmark = pytest.mark.cpu_only
+
 SEEDS: Final = 200
 REAL_TIME_SEEDS: Final = 10
 SEEDS_PER_TEST: Final = 10

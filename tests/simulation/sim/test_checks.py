@@ -34,6 +34,8 @@ from tests.support.simulation.broken_worlds import (
     second_entry,
 )
 
+pytestmark = pytest.mark.cpu_only
+
 
 def test_every_rule_is_broken_by_some_test() -> None:
     here = Path(__file__).parent

@@ -35,6 +35,8 @@ from tests.support.core.builders import append, append_reply
 from tests.support.peer.window import open_calls_to
 from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 
+pytestmark = pytest.mark.cpu_only
+
 NUMBER: Final = RpcId(1_000)
 ASKED: Final = RequestId(1_000)
 END: Final = EntryId(Term(1), LogIndex(1))

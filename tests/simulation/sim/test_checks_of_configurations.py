@@ -18,6 +18,8 @@ from raft_actors.peer.engine import PeerEngine
 from tests.simulation.rig.rig import Group
 from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest, run_checks, second_entry
 
+pytestmark = pytest.mark.cpu_only
+
 
 class TestConfigurations:
     def members(self, group: Group) -> tuple[Member, ...]:

@@ -32,6 +32,8 @@ from tests.support.simulation.broken_worlds import (
     second_entry,
 )
 
+pytestmark = pytest.mark.cpu_only
+
 
 def host_of(group: Group, number: int) -> ApplicationHost:
     host = member(group, number).host

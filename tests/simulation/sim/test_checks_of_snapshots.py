@@ -20,6 +20,8 @@ from tests.simulation.rig.rig import Group
 from tests.support.core.builders import configuration
 from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks
 
+pytestmark = pytest.mark.cpu_only
+
 
 def group_with_snapshots() -> Group:
     """Member 1 leads; five entries are committed and applied by all, and it has snapshots of 3 and 5."""

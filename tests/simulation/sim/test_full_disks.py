@@ -26,6 +26,8 @@ from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.world import Simulation
 from tests.support.storage.faulty_files import FaultyFiles
 
+pytestmark = pytest.mark.cpu_only
+
 DISK_BYTES = 2 * MIB
 VALUE = bytes(8_000)
 REQUESTS = Requests(group="rig", allow_pickle=False, limits=LIMITS)

@@ -26,7 +26,7 @@ GAP_US = 20_000
 TIMEOUT_MS = 30_000
 HAPPENINGS_MAX = 100_000
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 
 class OpenLoop:

@@ -18,7 +18,7 @@ from tests.simulation.sim.collector import each_seed
 from tests.simulation.sim.options import draw
 from tests.simulation.sim.world import Simulation
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long, pytest.mark.timeout(1800)]
 
 EVENTS = 800
 TIMES = 5

@@ -20,6 +20,8 @@ from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.world import Simulation
 from tests.support.simulation.broken_worlds import breaks
 
+pytestmark = pytest.mark.cpu_only
+
 LONG_MS = 10_000
 
 

@@ -17,6 +17,8 @@ from raft_actors.simulation.elections import SimulatedRaftConfig
 from tests.simulation.sim.options import Options, draw
 from tests.simulation.sim.world import Simulation
 
+pytestmark = pytest.mark.cpu_only
+
 WORLDS = 2
 
 

@@ -33,6 +33,8 @@ from tests.simulation.sim.watch import MUST_BE_SEEN, Watch
 from tests.simulation.sim.world import STILL_HAPPENINGS, Simulation, WorldFailed
 from tests.support.model.store import CASES
 
+pytestmark = pytest.mark.cpu_only
+
 EVENTS = 400
 
 

@@ -29,6 +29,8 @@ from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.schema import RawValue, Row
 from tests.support.analysis.runs import run_of
 
+pytestmark = pytest.mark.cpu_only
+
 Form: TypeAlias = Callable[[str, bytes], str]
 """Returns what a run records of a key's value."""
 

@@ -38,6 +38,8 @@ from tests.support.analysis.runs import (
     steady,
 )
 
+pytestmark = pytest.mark.quick
+
 Rows = list[dict[str, Any]]
 
 

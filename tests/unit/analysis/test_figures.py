@@ -34,7 +34,7 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import MS, S, event, fault, labels_of, legend_of, op, points_of, run_of
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 
 PICTURES = {

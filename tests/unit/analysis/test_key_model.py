@@ -30,6 +30,8 @@ from tests.support.analysis.calls import (
     judgement,
 )
 
+pytestmark = pytest.mark.cpu_only
+
 _ranks, _relevant, _number_of = search._ranks, search._relevant, KeyModel._number_of
 
 

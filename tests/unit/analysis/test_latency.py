@@ -16,6 +16,8 @@ from raft_actors.analysis.plots import report
 from raft_actors.analysis.stats.summary import quantiles_by
 from tests.support.analysis.runs import points_of, run_of
 
+pytestmark = pytest.mark.quick
+
 MS = 1_000_000
 
 

@@ -22,6 +22,8 @@ from raft_actors.recording.fingerprints import Fingerprint
 from tests.support.analysis.any_calls import any_call
 from tests.support.analysis.calls import NOT_DONE, UNKNOWN, append, call, delete, get, put
 
+pytestmark = pytest.mark.quick
+
 
 def lines(*calls: Call) -> list[dict[str, Any]]:
     file = io.StringIO()

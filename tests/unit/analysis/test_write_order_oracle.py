@@ -38,6 +38,8 @@ from tests.support.analysis.calls import (
 )
 from tests.support.analysis.versions import ABSENCES, BEFORE, TWINS, by_version, numbered
 
+pytestmark = pytest.mark.cpu_only
+
 # -- the oracle --------------------------------------------------------------------------------------------------------
 
 Stores: TypeAlias = tuple[tuple[str, Hashable, int], ...]

@@ -17,6 +17,8 @@ from tests.support import error_cases
 from tests.support.archive.memory_bucket import failing
 from tests.support.archive.rig import Leader, Path
 
+pytestmark = pytest.mark.cpu_only
+
 HOUR_S = 3600
 QUIET = {"upload_every_s": 600, "heartbeat_every_s": 600, "inspect_every_s": 600, "survey_every_s": 600}
 """Limits with which a day takes few steps."""

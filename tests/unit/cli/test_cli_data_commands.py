@@ -27,6 +27,8 @@ from raft_actors.kv.protocol.values import decode
 from tests.support.kv.store import Store, to_encoded
 from tests.support.kv.waiters import entry
 
+pytestmark = pytest.mark.quick
+
 
 class Client(Store):
     """The client methods that the commands use. It never unpickles."""

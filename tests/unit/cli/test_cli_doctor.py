@@ -25,6 +25,8 @@ from raft_actors.kv.cli.doctor import (
 from raft_actors.network import ray_internals
 from tests.support.cluster.metrics import answers
 
+pytestmark = pytest.mark.quick
+
 HEALTHY: dict[str, Any] = {
     "member": 1,
     "state": "running",

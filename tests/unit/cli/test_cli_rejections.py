@@ -22,6 +22,8 @@ from raft_actors.kv.cli.main import cli, losses
 from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
+pytestmark = pytest.mark.quick
+
 COMMANDS = {
     *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor", "messages", "copy-actor"),
     "append",

@@ -19,6 +19,8 @@ from raft_actors.kv.cli import demo, demo_jobs, demo_steps
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of, step
 from raft_actors.kv.cli.main import cli
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("failure", "load", "advice"),

@@ -17,6 +17,8 @@ from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import INT64_MAX, INT64_MIN, decode
 from tests.support.kv.store import to_encoded
 
+pytestmark = pytest.mark.quick
+
 TEXTS = st.text(st.characters(codec="utf-8")) | st.sampled_from(
     ["kv:bytes", "kv:dict", "kv:", "\r\n", "\x1b[2J", "\x85"]
 )

@@ -26,6 +26,8 @@ from raft_actors.kv.testing import memory_store
 from raft_actors.serve.task_records import task_keys
 from tests.support.kv.waiters import LONG_S
 
+pytestmark = pytest.mark.quick
+
 ANN = ".entities/shops/ann"
 
 

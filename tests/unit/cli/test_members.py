@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raft_actors import MemberRow, kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.demo_setup import Killed
+
+pytestmark = pytest.mark.quick
 
 
 def led_by(leader: int, *, term: int, role: str = "leader") -> kv.types.Status:

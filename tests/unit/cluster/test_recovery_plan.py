@@ -12,6 +12,8 @@ from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecoveryRejected, UnknownStore
 
+pytestmark = pytest.mark.quick
+
 NODE = RayNode(node_id="n", address="10.0.0.1", labels={})
 
 

@@ -28,6 +28,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1)
 
 

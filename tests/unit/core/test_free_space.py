@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raft_actors.core.effects import Persist
 from raft_actors.core.entries import Noop
 from raft_actors.core.events import FreeSpaceMeasured
@@ -26,6 +28,8 @@ from tests.support.core.builders import (
     steady_state_leader,
     success,
 )
+
+pytestmark = pytest.mark.quick
 
 NONE = FreeSpace(ordinary_bytes=0, exempt_bytes=0, urgent_bytes=0, is_disk=True, cause="full")
 SHORT = replace(NONE, exempt_bytes=1_000, urgent_bytes=2_000, cause="short")

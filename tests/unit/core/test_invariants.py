@@ -27,6 +27,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import add, change, started
 
+pytestmark = pytest.mark.quick
+
 FOOTPRINT = Footprint(
     term=5,
     voted_for=directory(1),

@@ -17,6 +17,8 @@ from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex
 from tests.support.core.builders import entry, log_of
 from tests.unit.core.strategies import two_logs
 
+pytestmark = pytest.mark.quick
+
 BASE = EntryId(2, 10)
 rising_terms = st.lists(st.integers(1, 6), max_size=30).map(sorted)
 

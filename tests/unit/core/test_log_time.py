@@ -35,6 +35,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import Several
 
+pytestmark = pytest.mark.quick
+
 BEAT_MS = 120
 GAP_MAX_MS = SETTINGS.election_timeout_ms_min
 

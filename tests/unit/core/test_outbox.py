@@ -11,6 +11,8 @@ from raft_actors.core.messages import Envelope, RequestVoteReply
 from raft_actors.core.outbox import Outbox
 from tests.support.core.builders import CLUSTER_ID, incarnation
 
+pytestmark = pytest.mark.quick
+
 
 def message(after: int, request_id: int = 1) -> SendReply:
     envelope = Envelope(

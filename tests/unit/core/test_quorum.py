@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from raft_actors.core.configuration import majority, majority_reached
 
+pytestmark = pytest.mark.quick
+
 
 class TestMajority:
     """More than half, for even sizes too."""

@@ -40,6 +40,8 @@ from tests.support.core.builders import (
     success,
 )
 
+pytestmark = pytest.mark.quick
+
 WAIT_MS = 601
 """How long a core waits for a lease to end: the lease's 500 ms * 1.2 for clock drift, plus 1 ms for rounding."""
 LEASE_ENTRY = replace(entry(1, 1, Noop()), read_lease_ms=READ_LEASE_MS)

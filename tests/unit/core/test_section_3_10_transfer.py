@@ -53,6 +53,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import Several, change, ended, remove, transfer
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1)
 END = last_of(LOG)
 

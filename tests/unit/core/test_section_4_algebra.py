@@ -21,6 +21,8 @@ from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from tests.support.core.builders import configuration, directory
 from tests.support.core.several import add, add_empty_slot, promote, remove, remove_slot
 
+pytestmark = pytest.mark.quick
+
 
 class TestSingleChanges:
     """A change adds, removes or promotes one member."""

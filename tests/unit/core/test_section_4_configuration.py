@@ -49,6 +49,8 @@ from tests.support.core.builders import (
     some,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def change(term: int, index: int, *voters: int, learners: tuple[int, ...] = ()) -> Entry:
     return entry(term, index, configuration(voters, learners))

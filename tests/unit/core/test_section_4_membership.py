@@ -41,6 +41,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import add, change, ended, promote, rejected, remove, started, transfer
 
+pytestmark = pytest.mark.quick
+
 
 def ready_leader(size: int = 3, learners: tuple[int, ...] = ()) -> Peer:
     """Returns member 0 as the leader of `size` voters in term 2. Its two entries are committed on all members."""

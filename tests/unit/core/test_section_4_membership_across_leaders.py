@@ -37,6 +37,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import Several, add, change, promote, rejected, remove, started
 
+pytestmark = pytest.mark.quick
+
 FOUR = configuration(range(4), (4, 5))
 
 

@@ -38,6 +38,8 @@ from tests.support.core.builders import (
     some,
 )
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1)
 ROLES: dict[Role, Callable[[], Peer]] = {
     Role.FOLLOWER: lambda: follower(log=LOG, term=2),

@@ -43,6 +43,8 @@ from tests.support.core.builders import (
     some,
 )
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1)
 
 

@@ -17,6 +17,8 @@ from raft_actors.core.types import Role
 from tests.support.core.builders import Peer, elected, log_of, only, restored
 from tests.unit.core.strategies import two_logs
 
+pytestmark = pytest.mark.quick
+
 
 def exchange(leaders: Sequence[int], followers: Sequence[int]) -> tuple[int, Peer, Peer]:
     """Two logs, one leader of a later term: carry its messages to the follower and back until both are quiet.

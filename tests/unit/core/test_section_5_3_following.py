@@ -27,6 +27,8 @@ from tests.support.core.builders import (
 )
 from tests.unit.core.strategies import two_logs
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1, 2, 2)
 
 

@@ -41,6 +41,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def progress_of(peer: Peer, member: int) -> Progress:
     assert peer.state.leading is not None

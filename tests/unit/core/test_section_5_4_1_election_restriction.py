@@ -9,6 +9,8 @@ from raft_actors.core.messages import PreVote, PreVoteReply, RequestVote, Reques
 from raft_actors.core.types import GENESIS_ID, EntryId
 from tests.support.core.builders import log_of, reply, restored
 
+pytestmark = pytest.mark.quick
+
 CASES = [
     # the candidate's last entry, the voter's log, granted
     pytest.param(EntryId(3, 1), (2,) * 9, True, id="a later term wins, however short the log"),

@@ -25,6 +25,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def the_reply(effects: list[Effect]) -> Message:
     return only(effects, SendReply).envelope.message

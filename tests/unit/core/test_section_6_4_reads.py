@@ -28,6 +28,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def confirmed(effects: list[Effect]) -> list[tuple[int, int]]:
     """Returns (read id, read index) for each read that the effects confirm."""

@@ -29,6 +29,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 TEN = log_of(*[1] * 10)
 
 

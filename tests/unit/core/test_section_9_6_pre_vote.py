@@ -54,6 +54,8 @@ from tests.support.core.builders import (
     steady_state_leader,
 )
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1)
 STICKY_MS = SETTINGS.election_timeout_ms_min
 ASK = PreVote(term=1, last_entry=EntryId(1, 2), campaign=4)

@@ -26,6 +26,8 @@ from tests.support.core.builders import (
     restored,
 )
 
+pytestmark = pytest.mark.quick
+
 DELAY_MS = 20
 THRIFTY = replace(SETTINGS, standby_delay_ms=DELAY_MS, append_entries_max=8, append_bytes_max=10_000)
 

@@ -9,6 +9,8 @@ import importlib
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 ROWS = {
     # log_array
     "log: bounds of at": ("test_log", "TestBounds.test_there_is_no_entry_outside"),

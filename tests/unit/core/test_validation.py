@@ -51,6 +51,8 @@ from tests.support.core.builders import (
 )
 from tests.support.core.several import add, change, promote, remove, transfer
 
+pytestmark = pytest.mark.quick
+
 LOG = log_of(1, 1, 2, 2)
 HEARTBEAT = append(2, EntryId(2, 4))
 

@@ -10,7 +10,11 @@ import time
 from collections.abc import Callable
 from queue import Queue
 
+import pytest
+
 from raft_actors.faults.node_agent import ActiveFaults
+
+pytestmark = pytest.mark.quick
 
 DEADLINE_S = 20.0
 

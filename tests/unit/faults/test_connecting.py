@@ -11,6 +11,8 @@ from raft_actors import FaultFailed
 from raft_actors.faults import control
 from raft_actors.network import actors
 
+pytestmark = pytest.mark.quick
+
 
 class FakeInjector:
     """An injector with a clock. It starts after `starts_s`, and the members subscribe `follows_s` later."""

@@ -22,6 +22,8 @@ from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Cut, Drop, Isolate, Node
 from raft_actors.faults.model.transit import Report
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:

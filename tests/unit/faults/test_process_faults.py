@@ -22,6 +22,8 @@ from raft_actors.faults.control import ActorLink, Faults
 from raft_actors.faults.fault_log import FaultLog
 from raft_actors.faults.process_faults import ProcessFaults
 
+pytestmark = pytest.mark.quick
+
 REJECTED = FaultFailed("that is no process of Ray")
 
 

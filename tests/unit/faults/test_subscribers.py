@@ -6,9 +6,13 @@ not paused. `record(report(...))` is one poll, and `tick()` advances time.
 
 from __future__ import annotations
 
+import pytest
+
 from raft_actors.faults.model.rules import Message, Node, Part
 from raft_actors.faults.model.transit import HeldCall, Report
 from raft_actors.faults.subscribers import AWAKE_TICKS, KNOWN_TICKS, Subscribers
+
+pytestmark = pytest.mark.quick
 
 HELD = HeldCall(7, Message(0, 1, "append_entries", Part.REQUEST), 0)
 

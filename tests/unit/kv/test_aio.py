@@ -34,6 +34,8 @@ from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.kv.rows import Opaque, Rows
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 LONG_S = 30.0
 NOT_OPERATIONS = {
     "mark_step",

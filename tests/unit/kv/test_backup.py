@@ -27,6 +27,8 @@ from tests.support import error_cases
 from tests.support.cluster.world import FAST, Tally
 from tests.support.kv.backups import LIMITS, SESSIONS, STATE, saved, settings_of
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(autouse=True)
 def nothing_else_is_written(tmp_path: Path) -> Iterator[None]:

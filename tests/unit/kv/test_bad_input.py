@@ -16,6 +16,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.errors import ConfigError
 
+pytestmark = pytest.mark.quick
+
 HALF = "\ud800"
 HUGE = 10**400
 NO_TEXT = (HALF, 5, None, [], b"x")

@@ -36,6 +36,8 @@ from tests.support import error_cases
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.kv.rows import Opaque, Rows
 
+pytestmark = pytest.mark.quick
+
 LONG_S = 30.0
 
 

@@ -24,6 +24,8 @@ from tests.support.kv.apis import Api
 from tests.support.kv.rows import Rows
 from tests.support.kv.waiters import LONG_S
 
+pytestmark = pytest.mark.quick
+
 READS = {"get": "a", "get_versioned": "a", "contains": "a", "get_many": ["a"], "scan": "", "count": ""}
 
 

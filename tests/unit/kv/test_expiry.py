@@ -23,6 +23,8 @@ from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 async def put_in_a_transaction(store: kv.Client, ttl_s: float) -> None:
     async with store.aio.transaction() as t:

@@ -25,6 +25,8 @@ from raft_actors.kv.server import keyspace
 from tests.support import error_cases
 from tests.support.kv.store import Store
 
+pytestmark = pytest.mark.quick
+
 Delete = Callable[..., int]
 
 

@@ -29,6 +29,8 @@ from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 Call = Callable[[kv.Client], Any]
 
 

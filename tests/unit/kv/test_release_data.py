@@ -32,6 +32,8 @@ from tests.support.kv.waiters import LONG_S
 from tests.support.releases import RELEASES, ReleaseData
 from tests.support.releases.replay import History, format_numbers, histories, outcomes, vocabulary
 
+pytestmark = pytest.mark.quick
+
 ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and run `make release-data`"
 SUPERSEDED = {opcode for opcode in Opcode if f"{opcode.name}_V2" in Opcode.__members__}
 """The commands that only older logs hold."""

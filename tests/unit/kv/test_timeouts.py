@@ -23,6 +23,8 @@ from tests.support.kv.apis import Api, done
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 SHORT_S = 0.05
 """The client's timeout in these tests."""
 

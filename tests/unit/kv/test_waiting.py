@@ -19,6 +19,8 @@ import pytest
 from raft_actors.kv import calls as waiting
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, run
 
+pytestmark = pytest.mark.quick
+
 NO_STORE: Any = None
 CALLS = waiting.Calls(NO_STORE, NO_STORE, NO_STORE, 1)
 THREAD, LOOP = ThreadWaiter(CALLS), LoopWaiter(CALLS)

@@ -17,6 +17,8 @@ from raft_actors.kv.testing import memory_store
 from raft_actors.optuna import JournalBackend, journal
 from tests.support import error_cases
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def backend(kv_store: kv.Client) -> JournalBackend:

@@ -21,6 +21,8 @@ from raft_actors.optuna import JournalBackend, journal
 from tests.support.kv.waiters import LONG_S, recreate, restore
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def servers() -> WatchedServers:

@@ -17,6 +17,8 @@ from raft_actors.serve import QueueLengthPolicy, autoscaling
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
+pytestmark = pytest.mark.quick
+
 
 def context(replicas: int = 3, requests: int = 0) -> Any:
     config = SimpleNamespace(get_target_ongoing_requests=lambda: 2)

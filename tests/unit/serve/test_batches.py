@@ -19,6 +19,8 @@ from raft_actors.serve.blocking import run_blocking
 from tests.support.kv.tasks import App, Gate
 from tests.support.kv.waiters import LONG_S, until
 
+pytestmark = pytest.mark.quick
+
 Apps = Callable[..., App]
 
 

@@ -20,6 +20,8 @@ from raft_actors.serve import replica
 from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_consumer_claims_and_runs_as_many_tasks_as_its_concurrency(app: App) -> None:
     gate = Gate()

@@ -26,6 +26,8 @@ from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, entry, meta, take_snapshot, vote
 
+pytestmark = pytest.mark.quick
+
 GOLDEN = Path(__file__).parent / "golden" / "backup" / "test.backup"
 HEADER = SnapshotHeader(
     identity=Identity(directory_id=OTHER, group=GROUP, member_id=MEMBER), genesis=GENESIS, meta=meta(2, 4)

@@ -40,6 +40,8 @@ from tests.support.storage.logs import (
     vote,
 )
 
+pytestmark = pytest.mark.cpu_only
+
 MARK, RESTART, KILL = "mark", "restart", "kill"
 
 WORKLOAD: list[object] = [

@@ -28,6 +28,8 @@ from tests.support.storage.logs import (
     vote,
 )
 
+pytestmark = pytest.mark.cpu_only
+
 
 def open_log(files: FaultyFiles) -> FileStorage:
     return FileStorage.open(PATH, group=GROUP, member_id=MEMBER, segment_bytes_max=600, files=files)

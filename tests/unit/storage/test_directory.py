@@ -37,6 +37,8 @@ from tests.support import error_cases
 from tests.support.storage.directories import everything_below, open_at
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, vote
 
+pytestmark = pytest.mark.quick
+
 FILE_SYSTEM_TYPES = ("tmpfs", "ramfs", "nfs", "cifs", "fuse", "smbfs", "afpfs", "webdav", "macfuse")
 
 

@@ -36,6 +36,8 @@ from tests.support.storage.logs import (
     vote,
 )
 
+pytestmark = pytest.mark.quick
+
 GOLDEN = Path(__file__).parent / "golden"
 
 

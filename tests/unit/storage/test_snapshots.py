@@ -40,6 +40,8 @@ from tests.support.storage.logs import (
     vote,
 )
 
+pytestmark = pytest.mark.quick
+
 
 def start(files: FaultyFiles, segment_bytes_max: int = 700) -> FileStorage:
     files.kill()

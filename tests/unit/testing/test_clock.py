@@ -16,6 +16,8 @@ from raft_actors.kv.recipes import renewal
 from raft_actors.kv.testing import ManualClock, crash, memory_store
 from tests.support.kv.waiters import LONG_S, contender_count, until
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     kv_store.put("a", 1, ttl_s=30 * 86_400)

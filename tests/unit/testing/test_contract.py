@@ -8,6 +8,8 @@ from raft_actors import kv
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.contract import Elapse, StoreContract
 
+pytestmark = pytest.mark.quick
+
 
 class TestInMemory(StoreContract):
     @pytest.fixture

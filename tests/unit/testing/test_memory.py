@@ -24,6 +24,8 @@ from raft_actors.kv.testing import crash, memory, memory_store, ray_store
 from tests.support import error_cases
 from tests.support.kv.waiters import LONG_S, contender_count, until
 
+pytestmark = pytest.mark.quick
+
 
 def test_start_and_connect_reach_the_fixture_under_any_name(kv_store: kv.Client) -> None:
     started = kv.start("jobs", members=5, data_dir="/nowhere")

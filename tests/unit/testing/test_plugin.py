@@ -16,6 +16,8 @@ from raft_actors.kv.testing import memory_store
 from tests.support.repository.blocks import DOCS, blocks
 from tests.support.repository.sources import ROOT
 
+pytestmark = pytest.mark.quick
+
 UNTOUCHED = """
 import sys, threading
 

@@ -22,6 +22,7 @@ from tests.integration.libraries.rays_actors import cures, scenarios
 from tests.integration.libraries.rays_actors.trial import Trial
 
 pytestmark = [
+    pytest.mark.libraries,
     pytest.mark.cluster,
     pytest.mark.usefixtures("whole_ray"),
     pytest.mark.filterwarnings("ignore:::ray"),

@@ -19,6 +19,8 @@ import raft_actors.faults
 from raft_actors.faults.model.plan import LINKS_MAX, RULES_MAX, Plan
 from raft_actors.faults.model.rules import FaultEffect, Message, Node, Part, Rule
 
+pytestmark = pytest.mark.quick
+
 INTACT = FaultEffect((0,))
 LOST = FaultEffect(())
 HELD = FaultEffect((0,), held_until_healed=True)

@@ -19,6 +19,8 @@ from raft_actors.kv.durable_actors.cli.demo_step import TicketsOutcome
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support.kv.waiters import LONG_S
 
+pytestmark = pytest.mark.quick
+
 
 @kv.durable(key="app/tracker", version=3)
 class Tracker:

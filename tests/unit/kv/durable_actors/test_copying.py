@@ -23,7 +23,7 @@ from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support import error_cases
 from tests.support.kv.durable import DurableRig, Exited, after, answer_lost, call, die, passes
 
-pytestmark = pytest.mark.usefixtures("rig")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
 
 TARGET = ActorKeys("it")
 

@@ -46,6 +46,8 @@ from tests.support.kv.durable import on_a_loop
 from tests.support.kv.recorded import recording_into
 from tests.support.kv.waiters import LONG_S, until
 
+pytestmark = pytest.mark.quick
+
 STARTS = Counter[str]()
 """How often `__init__` has run, by id."""
 GATE = threading.Event()

@@ -29,6 +29,8 @@ from raft_actors.kv.server import machine
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S
 
+pytestmark = pytest.mark.quick
+
 Entities = kv.types.Entities
 
 

@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.table import UnreadEntry
 from raft_actors.kv.pickling import classes
 from tests.support.kv.durable import DurableRig, call, live, on_a_loop, settle
 
-pytestmark = pytest.mark.usefixtures("rig")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
 
 
 def release(make: Callable[[], Any] = kv.List, **settings: Any) -> Any:

@@ -65,6 +65,8 @@ from tests.support.kv.durable import (
 )
 from tests.support.kv.waiters import LONG_S, restore, until
 
+pytestmark = pytest.mark.quick
+
 RUNS: list[Any] = []
 """The arguments of each run of `note` and `try_to_note`, committed or not."""
 BROKEN: set[str] = set()

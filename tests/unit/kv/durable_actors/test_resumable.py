@@ -20,7 +20,7 @@ from raft_actors.kv.durable_actors.scheduling import mutex
 from tests.support.kv.durable import DurableRig, Exited, begin, call, die, down, full, live, on_a_loop, passes, waiting
 from tests.support.kv.waiters import LONG_S, until
 
-pytestmark = pytest.mark.usefixtures("rig")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
 
 
 @kv.durable(transient=("unsaved",))

@@ -35,7 +35,7 @@ from tests.support import error_cases
 from tests.support.kv.durable import on_a_loop, rays_subclass
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.usefixtures("kv_store")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]
 
 
 @dataclass

@@ -29,6 +29,8 @@ from raft_actors.kv.durable_actors.survival.values import (
 from raft_actors.kv.durable_actors.survival.verdict import CrashTest, ScenarioRun, sample_points
 from tests.support.kv.crash_subjects import Tracker, five_calls
 
+pytestmark = pytest.mark.quick
+
 POINT = CrashPoint("after commit", 2, "step()")
 
 

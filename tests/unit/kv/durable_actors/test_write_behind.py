@@ -43,6 +43,8 @@ from tests.support.kv.durable import (
 )
 from tests.support.kv.waiters import until
 
+pytestmark = pytest.mark.quick
+
 NEVER_S = 3600
 
 

@@ -22,6 +22,8 @@ from tests.support.kv.rows import Rows
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 class TestCounters:
     def test_a_counter_loses_no_call(self, store: kv.Client) -> None:

@@ -25,6 +25,8 @@ from tests.support.kv.clocks import Clocks
 from tests.support.kv.waiters import LONG_S, contender_count, enter, until
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 class TestAnElection:
     def test_the_next_candidate_leads_when_the_leader_finishes(self, store: kv.Client) -> None:

@@ -12,6 +12,8 @@ import pytest
 
 from raft_actors import kv
 
+pytestmark = pytest.mark.quick
+
 MADE: dict[str, Callable[[Any], Any]] = {
     "lock": lambda store: store.lock("x", ttl_s=20, timeout_s=3),
     "semaphore": lambda store: store.semaphore("x", permits=2),

@@ -32,6 +32,8 @@ from raft_actors.kv.server.machine import KVMachine
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.kv.clocks import Clocks
 
+pytestmark = pytest.mark.quick
+
 LONG_S = 30.0
 TTL_S = 10.0
 

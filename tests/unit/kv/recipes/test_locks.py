@@ -33,6 +33,8 @@ from tests.support.kv.rows import Rows
 from tests.support.kv.waiters import LONG_S, contender_count, enter, until
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 class TestALock:
     def test_waiters_acquire_in_order_with_rising_fences(self, store: kv.Client) -> None:

@@ -7,6 +7,8 @@ import pytest
 from raft_actors import kv
 from tests.support.kv.apis import Api
 
+pytestmark = pytest.mark.quick
+
 
 def test_peek_returns_the_waiting_items_in_order_and_leaves_them(api: Api, store: kv.Client) -> None:
     jobs, peek = store.queue("jobs"), api.store.queue("jobs").peek

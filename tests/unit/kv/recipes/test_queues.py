@@ -34,6 +34,8 @@ from tests.support.kv.rows import Opaque
 from tests.support.kv.waiters import LONG_S, contender_count, until
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 def fail_with(value: str) -> float:
     assert value == "a"

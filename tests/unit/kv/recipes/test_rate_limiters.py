@@ -23,6 +23,8 @@ from tests.support import error_cases
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(autouse=True)
 def eager(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,6 +23,8 @@ from tests.support import error_cases
 from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.kv.apis import outside
 
+pytestmark = pytest.mark.quick
+
 LONG_S = 30.0
 
 

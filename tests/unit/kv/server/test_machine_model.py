@@ -18,6 +18,8 @@ from raft_actors.kv.protocol.encoded import ValueKind, Versioned
 from raft_actors.kv.server.machine import KVMachine
 from tests.support.kv.store import GONE, VALUE_KINDS, Store, to_encoded
 
+pytestmark = pytest.mark.cpu_only
+
 LIMITS = Limits(key_bytes_max=8, value_bytes_max=24, batch_bytes_max=128)
 
 NAMES = ["a", "ab", "b", "é", "\U0001f600"]

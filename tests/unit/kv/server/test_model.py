@@ -19,6 +19,8 @@ from tests.support.model.commands import LIMITS, RandomCommands
 from tests.support.model.queue import Queue
 from tests.support.model.store import CASES, Model
 
+pytestmark = pytest.mark.cpu_only
+
 ENTRIES = 150
 OVERDRAFT_BYTES = 400
 """Small, so that commands exceed the overdraft too."""

@@ -27,6 +27,8 @@ from tests.benchmarks.queues import log_bytes_per_item
 from tests.support import error_cases
 from tests.support.kv.queues import OVER_MS, QueueStore, enqueue_of, value_of
 
+pytestmark = pytest.mark.cpu_only
+
 FAILED = Release(is_try=True, delay_ms=None, error=b"boom")
 
 

@@ -25,6 +25,8 @@ from raft_actors.kv.server.wait_queues import SemaphoreTable
 from tests.support.kv.queues import QueueStore
 from tests.support.kv.store import GENEROUS, Store, to_encoded
 
+pytestmark = pytest.mark.cpu_only
+
 BUDGETS = {
     "leases.LEASE_KEYS_MAX": 11,
     "machine.LEASE_KEYS_MAX": 2,

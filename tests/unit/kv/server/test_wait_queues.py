@@ -23,6 +23,8 @@ from raft_actors.kv.server import wait_queues
 from tests.support.kv.store import GENEROUS, Store
 from tests.support.kv.waiters import entry
 
+pytestmark = pytest.mark.cpu_only
+
 DAY_MS = 86_400_000
 
 
