@@ -273,7 +273,10 @@ def _check_fast(
     run: Run, killed: Collection[str], deadline: CheckDeadline, progress: Progress | None
 ) -> _Findings | None:
     """Returns None unless the fast checker confirms the run."""
-    calls = call_table(run.ops, deadline, (lambda key: _actor_of(key) in killed) if killed else None)
+    try:
+        calls = call_table(run.ops, deadline, (lambda key: _actor_of(key) in killed) if killed else None)
+    except UnicodeEncodeError:  # a row's JSON can hold a lone surrogate, and the table's Arrow strings cannot
+        return None
     is_answered = run.ops["status"].isin(["ok"]) & ~run.ops["consistency"].isin(["stale"])
     if (cut_ns := trimmed_until_ns(run, "ops")) is not None:  # only the full checkers leave out the rows before a cut
         has_later_answers = (is_answered & (run.ops["t_invoke"] > cut_ns)).any()

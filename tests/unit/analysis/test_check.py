@@ -241,6 +241,15 @@ class TestVerdicts:
         assert (verdict.judgement, len(verdict.reasons)) == (Judgement.UNKNOWN, 1)
         assert "no operation has a result" in verdict.reasons[0]
 
+    @pytest.mark.parametrize(("version", "judgement"), [(3, Judgement.OK), (1, Judgement.ILLEGAL)])
+    def test_a_batch_with_a_lone_surrogate_is_judged(self, tmp_path: Path, version: int, judgement: Judgement) -> None:
+        """No client records such a key, but the JSON of a hand-made row can hold it."""
+        written = op("put_many", 30, None, parts={"\ud800": [3, A]})
+        read = op("get_many", 40, None, parts={"\ud800": [version, A]})
+        path = recorded(tmp_path / "run", [*GOOD, written, read])
+        assert checked(path).judgement is judgement
+        assert not isinstance(invoke(path).exception, UnicodeError)
+
     def test_an_empty_batch_does_not_affect_the_verdict(self, tmp_path: Path) -> None:
         assert checked(recorded(tmp_path / "run", [*GOOD, op("put_many", 30, None, parts={})])).reasons == ()
 
