@@ -12,6 +12,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support import as_macos, azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
@@ -20,6 +21,7 @@ from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
     del os.environ[variable]
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
+os.environ[CHECK_VARIABLE] = "1"  # the tests' Ray nodes inherit it
 
 # A shell script's background job ignores SIGINT. So would Ray's workers, and `ray.cancel` would then do nothing
 # (findings/ray-cancel-does-nothing-in-a-background-job.sh).

@@ -52,9 +52,12 @@ STATE_CHECK_INTERVAL_MS = 1000
 """How often the whole state is checked, in addition to the constant-time check after every step."""
 STATE_CHECK_ENTRIES = 1024
 """Number of entries that this check covers: a long log must not stall the engine thread."""
+CHECK_VARIABLE = "RAFT_ACTORS_TEST_CHECK_EVERY_EVENT"
+"""If a node's environment sets this to 1, its peers in groups with faults check their whole state after every event.
+Only this project's tests and campaigns set it, because the check would distort a user's experiment."""
 EVENT_CHECK_ENTRIES = 32
-"""Number of entries checked after every event in a group with faults. An event seldom changes more, and checking a
-thousand entries would dominate the leader's work."""
+"""Number of entries checked after every event. An event seldom changes more, and checking a thousand entries would
+dominate the leader's work."""
 REPORT_INTERVAL_MS = 1000
 """How often this member reports its unconfirmed state hashes to the leader."""
 ENTRIES_FREED_PER_TICK = 2_000

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
 import random
 import threading
 import time
@@ -51,7 +52,7 @@ from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.disk import Writer, close_storage
 from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
-from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.engine import CHECK_VARIABLE, PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions, Ports
 from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.membership import Membership, well_formed
@@ -265,7 +266,7 @@ class Peer:
                 ports=ports,
                 log_bytes=storage.log_bytes,
                 node=self._node,
-                check_every_event=self._options.faults,
+                check_every_event=self._options.faults and os.environ.get(CHECK_VARIABLE) == "1",
                 archive_uri=None if archive is None else archive.uri(self._options.group),
                 is_pending=is_pending,
                 has_user_class=self._options.has_user_class,

@@ -57,7 +57,7 @@ from tests.benchmarks.large_runs import OPERATIONS, TEN_MILLION, run_large_runs,
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.micro import run_micro
 from tests.benchmarks.publish import PUBLISHABLE, in_table_order
-from tests.benchmarks.recording_cost import run_recording_cost
+from tests.benchmarks.recording_cost import run_observed_store, run_recording_cost
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
@@ -169,6 +169,16 @@ def analysis(base: str | None, turns: int, operations: int, ten_million: bool) -
         figures = run_large_runs(trees, operations, turns, _say)
     click.echo(_text(list(target_rows(figures, reached))))
     click.echo(f"\nCPU time. {operations:,} puts and gets; the other runs have {operations // 3:,} operations.")
+
+
+@main.command("observed-store", cls=Question)
+@click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
+@click.option("--seconds", default=1.0, show_default=True, type=click.FloatRange(0.1), help="A turn.")
+@_record_option
+def observed_store(turns: int, seconds: float, record: Path | None) -> None:
+    """A store with faults and a recording against a plain store, in turns; about 2 minutes."""
+    with _ray():
+        _report("observed store", run_observed_store(turns, seconds, _say), record)
 
 
 @main.command("recording-cost", cls=Question)

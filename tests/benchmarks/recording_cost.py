@@ -1,11 +1,16 @@
-"""Measures the CPU time that metrics and a recorded run add to a call of a durable counter, in the actor's process.
+"""Measures what it costs to observe a store, and a durable actor.
 
-One actor switches its observers on and off between short turns, because two processes differ by more than that cost.
-The actor calls itself, so that Ray's own cost does not hide the difference. A turn includes sending its rows.
+`run_observed_store` calls a plain store and one with faults and a recording, in alternating turns.
+
+`run_recording_cost` measures the CPU time that metrics and a recorded run add to a call of a durable counter, in the
+actor's process. One actor switches its observers on and off between short turns, because two processes differ by more
+than that cost. The actor calls itself, so that Ray's own cost does not hide the difference. A turn includes sending its
+rows.
 """
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 import time
 from collections.abc import Callable
@@ -18,9 +23,15 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
 from tests.benchmarks.figures import Figure
+from tests.benchmarks.shapes.callers import awaited_loop, blocking_loop
 from tests.benchmarks.stores import fresh_store
 
 BUDGET_US: Final = 100
+RATIO_MAX: Final = 1.15
+"""The most that faults and a recording may multiply the median of a lone call by."""
+START_TIMEOUT_S: Final = 300.0
+COROUTINES: Final = 256
+VALUE: Final = "x" * 100
 SHAPES: Final[dict[str, tuple[dict[str, Any], int]]] = {
     "default": ({}, 100),
     "write-behind": ({"write_behind_s": 0.05}, 2000),
@@ -78,4 +89,45 @@ def run_recording_cost(turns: int, say: Callable[[str], None]) -> list[Figure]:
                 ("ops and rpcs add, as in any client", [row[2] - row[1] for row in rows], None),
             ):
                 figures.append(Figure(name=f"{shape}: {name}", value=median(values), unit="µs", at_most=at_most))
+    return figures
+
+
+def _put_ms(store: kv.Client, until_s: float) -> float:
+    return 1000 * median(blocking_loop(store.put, 0, VALUE, until_s))
+
+
+def _get_ms(store: kv.Client, until_s: float) -> float:
+    return 1000 * median(blocking_loop(store.get, 0, VALUE, until_s))
+
+
+def _puts_per_s(store: kv.Client, until_s: float) -> float:
+    began_s = time.monotonic()
+    return len(asyncio.run(awaited_loop(store.aio.put, COROUTINES, VALUE, until_s))) / (time.monotonic() - began_s)
+
+
+def run_observed_store(turns: int, seconds: float, say: Callable[[str], None]) -> list[Figure]:
+    """Each figure is a median over the turns. A ratio compares the two stores within one turn."""
+    figures = []
+    with (
+        tempfile.TemporaryDirectory() as runs,
+        fresh_store("plain", start_timeout_s=START_TIMEOUT_S) as plain,
+        fresh_store("observed", faults=True, record_dir=runs, start_timeout_s=START_TIMEOUT_S) as observed,
+    ):
+        for name, measure, unit, at_most in (
+            ("a lone put", _put_ms, "ms", RATIO_MAX),
+            ("a lone get", _get_ms, "ms", RATIO_MAX),
+            (f"puts of {COROUTINES} coroutines", _puts_per_s, "a second", None),  # last: its rows take long to write
+        ):
+            say(f"{name}: {turns} turns")
+            rows = []
+            for turn in range(turns + 1):
+                order = (plain, observed) if turn % 2 else (observed, plain)
+                results = {store.group: measure(store, time.monotonic() + seconds) for store in order}
+                rows.append((results[plain.group], results[observed.group]))
+            del rows[0]  # it has opened the sessions and sockets
+            figures += [
+                Figure(name=f"{name}: plain", value=median(row[0] for row in rows), unit=unit),
+                Figure(name=f"{name}: with faults and a recording", value=median(row[1] for row in rows), unit=unit),
+                Figure(name=f"{name}: ratio", value=median(row[1] / row[0] for row in rows), at_most=at_most),
+            ]
     return figures

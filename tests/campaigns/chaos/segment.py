@@ -23,6 +23,7 @@ from tests.campaigns.chaos.members import rack_of
 from tests.campaigns.chaos.scene import Scene
 from tests.campaigns.chaos.verdict import Found, Row, check_final_state, check_history, wait_until
 from tests.support.cluster.three_nodes import RACKS, Nodes
+from tests.support.cluster.world import checks_every_event, eventually
 
 SIZES: Final = (3, 5)
 """The group sizes, which alternate between segments."""
@@ -85,6 +86,7 @@ def _play(unit: int, minutes: float, seed: int, directory: Path) -> tuple[Found,
                 )
             )
             stack.callback(kv.shutdown, group)
+            eventually(lambda: checks_every_event(group, 0))  # or the segment would silently check less
             store.put(BALLAST, bytes(BALLAST_BYTES), timeout_s=WRITE_S)
             injector = stack.enter_context(faults.connect(group, seed=seed + unit))
             scene = Scene(

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.campaigns.netns.network import Network
 from tests.campaigns.outcome import ROOT
 from tests.support.cluster.three_nodes import RACKS
@@ -96,6 +97,7 @@ class Rays:
         ]
         environment = {
             **os.environ,
+            CHECK_VARIABLE: "1",
             **ENVIRONMENT,
             **self._settings,
             "PYTHONPATH": str(ROOT),

@@ -40,6 +40,7 @@ from tests.support.cluster.world import (
     REPOSITORY,
     actors_of,
     all_running,
+    checks_every_event,
     eventually,
     leader_of,
     others_of_three,
@@ -87,6 +88,10 @@ def c2(injector: Faults) -> Iterator[kv.Client]:
     with kv.connect(NAME, label="c2") as client:
         client.put("warm", 2, timeout_s=PATIENT_S)
         yield client
+
+
+def test_the_peers_of_these_tests_check_their_state_after_every_event(store: kv.Client) -> None:
+    eventually(lambda: all(checks_every_event(NAME, member_id) for member_id in ALL))
 
 
 class TestConnecting:

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import psutil
 
+from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support.cluster.world import PATIENCE_S, eventually
 
 START_ATTEMPTS: Final = 3
@@ -69,6 +70,7 @@ class BareCluster:
             name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAFT_", "PYTHON"))
         }
         self.environment = inherited | {
+            CHECK_VARIABLE: "1",
             "RAY_TMPDIR": ray_folder,
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),

@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.restore.probing import begin_check, name_of, why_unfit
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import BucketError, StartTimeout
+from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support.cluster.world import (
     FAST,
     FOR_WORKERS,
@@ -87,6 +88,7 @@ class Nodes:
             "NODE_DATA": data,
             "RAFT_ACTORS_HOME": data,
             "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
+            CHECK_VARIABLE: "1",  # campaigns do not run under pytest
             "RAFT_ACTORS_TEST_FORKSERVERS": self._fork_addresses,
             **(FORKED_AGENTS if self._fork_addresses else {}),
         }

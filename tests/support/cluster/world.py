@@ -32,7 +32,7 @@ from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, PeerFailed, UnknownStore
-from raft_actors.network.names import NAMESPACE, keeper_name, server_name
+from raft_actors.network.names import NAMESPACE, keeper_name, peer_name, server_name
 from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.codec import split_fragments
@@ -132,6 +132,13 @@ def actors_of(group: str) -> list[str]:
     """Names of the group's actors that Ray knows."""
     names = [row["name"] for row in ray.util.list_named_actors(all_namespaces=True)]
     return sorted(name for name in names if name.startswith(f"raft:{group}:"))
+
+
+def checks_every_event(group: str, member_id: int) -> bool:
+    """Whether the member's running peer checks its whole state after every event."""
+    peer = ray.get_actor(peer_name(group, MemberId(member_id)), namespace=NAMESPACE)
+    asked = peer.__ray_call__.remote(lambda self: self.runtime is not None and self.runtime.engine._check_every_event)
+    return bool(ray.get(asked, timeout=PATIENCE_S))
 
 
 def keeper_of(group: str) -> object:

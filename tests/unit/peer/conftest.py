@@ -22,8 +22,8 @@ def begin() -> Iterator[Begin]:
     """Yields a function that starts a peer. Teardown kills each peer and ignores its failures."""
     begun: list[tuple[Peer, Node]] = []
 
-    def begin(node: Node, config: RaftConfig = QUIET) -> Peer:
-        options = PeerOptions(group=GROUP, member_id=ONE, config=config)
+    def begin(node: Node, config: RaftConfig = QUIET, *, faults: bool = False) -> Peer:
+        options = PeerOptions(group=GROUP, member_id=ONE, config=config, faults=faults)
         peer = Peer(options, node, rng=random.Random(1))
         begun.append((peer, node))
         return peer

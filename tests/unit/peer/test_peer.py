@@ -22,6 +22,7 @@ from raft_actors.errors import (
     StorageFailed,
 )
 from raft_actors.peer import peer as peer_module
+from raft_actors.peer.engine import CHECK_VARIABLE
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol.application_messages import NotLeader, NotReady
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -95,6 +96,16 @@ class TestBringUp:
             directory_id(1),
             7,
         )
+
+    def test_faults_alone_turn_on_no_check_after_every_event(
+        self, begin: Begin, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        in_tests = begin(Node(genesis(1, 2, 3)), faults=True)
+        wait_for_state(in_tests, "running")
+        monkeypatch.delenv(CHECK_VARIABLE)
+        for_users = begin(Node(genesis(1, 2, 3)), faults=True)
+        wait_for_state(for_users, "running")
+        assert [runtime_of(peer).engine._check_every_event for peer in (in_tests, for_users)] == [True, False]
 
     def test_a_directory_that_the_configuration_does_not_list_is_recovering(self, begin: Begin) -> None:
         """The peer may receive entries, but is part of no quorum."""
