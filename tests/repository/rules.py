@@ -110,10 +110,11 @@ BANS = (
         ),
         instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
-        # `assert_deterministic` does so with the user's class.
+        # `assert_deterministic` does so with the user's class, and the bench with its seeds' results.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         # The rows of a map are such arguments and results too, and never come from the store.
         allowed_in=(
+            "kv/cli/bench_seeds.py",
             "kv/durable_actors/entities/rows.py",
             "kv/pickling/pickles.py",
             "kv/testing/determinism.py",
