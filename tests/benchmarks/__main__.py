@@ -142,10 +142,11 @@ def micro(base: str | None) -> None:
 @main.command(cls=Question)
 @_base_option()
 @click.option("--rounds", default=3, show_default=True, type=click.IntRange(1))
-def busy(base: str | None, rounds: int) -> None:
+@click.option("--only-start", is_flag=True, help="Only `kv.start`, with RAY_worker_niceness=0 and without.")
+def busy(base: str | None, rounds: int, only_start: bool) -> None:
     """A put and an entity's call beside one busy process for each core, and their starts; about a minute."""
     with compared_trees(base) as trees:
-        click.echo(_text(run_busy(trees, rounds, _say)))
+        click.echo(_text(run_busy(trees, rounds, _say, only_start=only_start)))
 
 
 @main.command(cls=Question)
