@@ -23,6 +23,9 @@ for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
 os.environ[CHECK_VARIABLE] = "1"  # the tests' Ray nodes inherit it
 
+# Every Ray of the tests gets the setting with which stores start sooner. test_priorities.py covers Ray's default.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 # A shell script's background job ignores SIGINT. So would Ray's workers, and `ray.cancel` would then do nothing
 # (findings/ray-cancel-does-nothing-in-a-background-job.sh).
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

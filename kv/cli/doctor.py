@@ -37,6 +37,7 @@ from raft_actors.cluster.caller.status import (
     divergence,
     dropped_archive,
     group_status,
+    low_keeper_priority,
     low_priority,
     memory_problem,
     retention_warning,
@@ -181,6 +182,8 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
     found.data_dir = options["data_dir"]
     found.has_placement = bool(options.get("placement"))
     found.has_own_class = runs_own_class(options)
+    if (risk := low_keeper_priority(options.get("keeper_niceness", 0))) is not None:
+        found.risks.append(risk)
 
 
 def _examine_plugins(found: Findings, added: Sequence[Plugin], timeout_s: float) -> None:

@@ -57,6 +57,8 @@ class RunningOptions(TypedDict, total=False):
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
     likely_leader: int | None
     """The member that was the leader at the keeper's last check. Only the keeper sets this key."""
+    keeper_niceness: int
+    """The niceness of the keeper's process. Only the keeper sets this key."""
 
 
 _answers: Final[dict[tuple[str | None, Any], RunningOptions]] = {}

@@ -65,7 +65,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import member_of, peer_name, server_name
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
@@ -429,7 +429,7 @@ class Actors:
             pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {**with_packages(with_priority(application_actor_options(server))), **pin}
+            actor_options = {**with_packages(with_priority_if_needed(application_actor_options(server))), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(
                 self._application, actor_options, options.release_key, group, member_id, options.machine, limits

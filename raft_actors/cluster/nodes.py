@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import ray
@@ -34,7 +35,7 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.preflight import require_calls
 from raft_actors.process import repeating
 from raft_actors.storage.files import Files, ReadCounter
@@ -216,22 +217,24 @@ def supply_nodes() -> None:
     supply(usable_node_ids(), PROBE_TIMEOUT_S)
 
 
-def own_variables() -> dict[str, Any]:
+def own_variables(node_id: str | None = None) -> dict[str, Any]:
     """Returns options that make an actor or task locate its data by the environment variables of its own node.
 
     Without these options, it would inherit the values that this process's job overrides. The options also bring the
-    packages that this process supplies to the nodes, and ask for normal CPU priority.
+    packages that this process supplies to the nodes, and ask for normal CPU priority. `node_id` is the node on which
+    the actor or task runs, if that is certain.
     """
     inherited = inherited_environment().get("env_vars") or {}
     # Ray expands each `${name}` on the node.
     own = {name: f"${{{name}}}" for name in (HOME_VARIABLE, "HOME") if name in inherited}
-    return with_packages(with_priority(with_variables(own)))
+    return with_packages(with_priority_if_needed(with_variables(own), node_id))
 
 
 def options_for_node(node_id: str) -> dict[str, Any]:
     """Returns options for a task that looks for data on the node with this id. Do not use these options for members,
     because a member's node may return under a new id."""
-    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node_id, soft=False), **own_variables()}
+    strategy = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+    return {"scheduling_strategy": strategy, **own_variables(node_id)}
 
 
 def run_on(node: RayNode, task: Any, *arguments: Any, once: bool = False) -> Any:
@@ -310,6 +313,17 @@ def survey(
         by_node = {report.node.node_id: report for report in (*reports, *again)}
         return list(by_node.values())
     return reports
+
+
+def prepare_probes(node_ids: Sequence[str]) -> None:
+    """Has a worker for the first probe start on each of these nodes, while the keeper starts. Does not wait."""
+    for node_id in node_ids:
+        ask_head(partial(_load.options(**options_for_node(node_id)).remote, NodeReport))
+
+
+@ray.remote(num_cpus=0, max_retries=0, num_returns=0)
+def _load(_: type) -> None:
+    """Does nothing. To unpickle the argument, the worker imports the module of that class."""
 
 
 def _probe_all(nodes: Sequence[RayNode], data_dir: str | None, group: str, timeout_s: float) -> list[NodeReport]:

@@ -39,7 +39,7 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head, slices
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 UPLOAD_LOG: Final = logging.getLogger("raft_actors.cluster.upload")
@@ -134,13 +134,20 @@ def _missing_here(names: list[str], version: str) -> list[str]:
 
 def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
     """Submits `_missing_here` to each node, with this runtime environment. Returns the references by node id."""
+    options = {"runtime_env": dict(runtime_env)}
+    return {node_id: _submit(packages, node_id, with_priority_if_needed(options, node_id)) for node_id in node_ids}
 
-    def submit(node_id: str) -> Any:
-        there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-        task = _missing_here.options(**with_priority({"scheduling_strategy": there, "runtime_env": dict(runtime_env)}))
-        return ask_head(lambda: task.remote([package.name for package in packages], __version__))
 
-    return {node_id: submit(node_id) for node_id in node_ids}
+def _submit(packages: Sequence[Package], node_id: str, options: Mapping[str, Any]) -> Any:
+    there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+    task = _missing_here.options(scheduling_strategy=there, **options)
+    return ask_head(lambda: task.remote([package.name for package in packages], __version__))
+
+
+def all_nodes_have(packages: Sequence[Package], node_ids: Sequence[str], timeout_s: float) -> bool:
+    """Whether a worker without a runtime environment on each node answers in time that it lacks none of these."""
+    refs = {node_id: _submit(packages, node_id, {}) for node_id in node_ids}
+    return all(missing == [] for missing in answers_of(refs, timeout_s).values())
 
 
 def _answers_or_cancel(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:

@@ -54,7 +54,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import faults_name, recorder_name
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.peer.event_journal import PeerEvent
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.fingerprints import Fingerprinter
@@ -355,7 +355,7 @@ def start_recorder(
         supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
         if deadline.has_passed:  # the node may not have said which packages it lacks
             raise too_slow
-        options = with_packages(with_priority(recorder_options(group)))
+        options = with_packages(with_priority_if_needed(recorder_options(group)))
         actor_class = ray.remote(RunRecorder).options(**options, **pin_here())
         actor, _ = create_or_find(
             recorder_name(group),

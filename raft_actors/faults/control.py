@@ -39,7 +39,7 @@ from raft_actors.faults.process_faults import AGENT_S, ASK_S
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.peer.status import PeerState
 from raft_actors.storage.wal import FileStorage
 
@@ -530,7 +530,8 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     if find_actor(faults_name(name)) is None:
         supply_nodes()  # the injector's agents on all nodes inherit its packages
     has_persister = options["storage"] != FileStorage.open.__qualname__
-    actor_class = RayFaultInjector.options(**with_packages(with_priority(injector_actor_options(name))), **pin_here())
+    actor_options = with_packages(with_priority_if_needed(injector_actor_options(name)))
+    actor_class = RayFaultInjector.options(**actor_options, **pin_here())
     try:
         injector, was_made = create_or_find(
             faults_name(name),

@@ -2,7 +2,11 @@
 
 A Ray worker adds `$RAY_worker_niceness` to its niceness as it starts, by default 15. Beside one busy process, the
 worker then gets a thirtieth of a core. Only root can raise a priority again, but any user can ask Ray not to lower it,
-by setting the variable in the worker's runtime environment.
+by setting the variable in the worker's runtime environment. `with_priority` adds that *request*.
+
+The request is costly: Ray's ready workers have no runtime environment, and a new worker with one imports Ray twice. So
+a start asks a worker on each node for the variable (`ask_nodes`), and `with_priority_if_needed` leaves the request out
+where the nodes have the value already.
 
 The request never depends on the creator's own niceness. For example, the driver of a submitted job has the niceness 0,
 and even the variable, although the cluster's workers have neither.
@@ -10,15 +14,23 @@ and even the variable, although the cluster's workers have neither.
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from raft_actors.network.actors import inherited_environment
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raft_actors.network.actors import answers_of, connection, inherited_environment
+from raft_actors.network.head import ask_head
+from raft_actors.network.ray_internals import read_from_head, write_to_head
 
 NICENESS_VARIABLE: Final = "RAY_worker_niceness"
 LOCAL_RAY_VARIABLE: Final = "RAFT_ACTORS_LOCAL_RAY_NICENESS"
 """Set in all processes of a Ray that local_ray.py has started: the value of `NICENESS_VARIABLE` on its only node."""
+ANSWERS_KEY: Final = "niceness-of-nodes"
+"""The key on Ray's head with the nodes' answers. They stay true, because a node that restarts gets a new id."""
 
 
 def wanted_niceness() -> str:
@@ -40,3 +52,58 @@ def with_priority(options: Mapping[str, Any]) -> dict[str, Any]:
         return dict(options)  # the request would change nothing, but would make the worker import Ray twice
     variables = {**variables, NICENESS_VARIABLE: wanted_niceness()}
     return {**options, "runtime_env": {**runtime_env, "env_vars": variables}}
+
+
+def with_priority_if_needed(options: Mapping[str, Any], node_id: str | None = None) -> dict[str, Any]:
+    """Like `with_priority`, but leaves a costly request out if this node has the value. Default: every live node.
+
+    Ray restarts an actor with its first options, also on a node that has joined since. So use this only if the actor
+    ends with its node, or if `doctor` reports its niceness. Raises `HeadUnreachable`.
+    """
+    if _is_request_costly(options) and (answers := _stored_answers()):
+        node_ids = _live_node_ids() if node_id is None else [node_id]
+        if all(answers.get(each) == wanted_niceness() for each in node_ids):
+            return dict(options)
+    return with_priority(options)
+
+
+def _is_request_costly(options: Mapping[str, Any]) -> bool:
+    """Whether a worker with these options would have a runtime environment only because of the request."""
+    has_environment = options.get("runtime_env") or inherited_environment()
+    return not has_environment and with_priority(options) != options
+
+
+def ask_nodes(node_ids: Sequence[str], timeout_s: float) -> None:
+    """Asks these nodes for their `NICENESS_VARIABLE`, unless they have answered before.
+
+    Stores the answers on Ray's head, for all processes, and drops those of other nodes. Raises `HeadUnreachable`.
+    """
+    if not _is_request_costly({}):  # also, an inherited variable would hide that of the node
+        return
+    stored = _stored_answers()
+    answers = {node_id: stored[node_id] for node_id in node_ids if node_id in stored}
+    refs = {node_id: _ask(node_id) for node_id in node_ids if node_id not in stored}
+    answers |= {node_id: value for node_id, value in answers_of(refs, timeout_s).items() if value is not None}
+    write_to_head(ANSWERS_KEY, json.dumps(answers))
+
+
+def _ask(node_id: str) -> Any:
+    there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
+    return ask_head(lambda: _variable_here.options(scheduling_strategy=there).remote(NICENESS_VARIABLE))
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _variable_here(name: str) -> str:
+    """Runs on a node, which may lack raft-actors. Ray sends this function by value."""
+    return os.environ.get(name, "")
+
+
+def _stored_answers() -> dict[str, str]:
+    """Returns the value of `NICENESS_VARIABLE` by node id; "" for a node without the variable."""
+    stored = None if connection() is None else read_from_head(ANSWERS_KEY)
+    answers: dict[str, str] = json.loads(stored or "{}")
+    return answers
+
+
+def _live_node_ids() -> list[str]:
+    return [row["NodeID"] for row in ask_head(ray.nodes) if row["Alive"]]

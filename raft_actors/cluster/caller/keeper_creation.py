@@ -40,9 +40,9 @@ from raft_actors.cluster.actors import (
 )
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
-from raft_actors.cluster.nodes import preferably_on_the_head, usable_node_ids
+from raft_actors.cluster.nodes import preferably_on_the_head, prepare_probes, usable_node_ids
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
+from raft_actors.cluster.packages import Package, all_nodes_have, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import (
     STARTING_KEEPER,
     PhaseReporter,
@@ -59,7 +59,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import note_change
 from raft_actors.network.names import NAMESPACE, keeper_name
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import ask_nodes, with_priority_if_needed
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -69,6 +69,8 @@ MESSAGE: Final = re.compile(rb"\nraft-actors: (.*)\n")
 """A line of JSON from the helper process. Ray may print other lines."""
 PROCESS_S_MIN: Final = 10.0
 """The minimum timeout of the helper process in seconds, however little time its caller has left."""
+READY_WORKERS_S: Final = 5.0
+"""Seconds that a start waits for the answers of Ray's ready workers, before it takes the slower way."""
 POLL_S: Final = 0.1
 _installed: Final = cache(packages_distributions)
 """Installed distributions by import name. Cached, because it reads a file of each package."""
@@ -142,10 +144,15 @@ def _created(
     report: Callable[[str], None],
 ) -> tuple[Any, bool, list[str]]:
     """Returns the keeper, whether this call created it, and the names of the packages that were sent with it."""
-    runtime_env, sent = environment_for_keeper(packages, usable_node_ids(), runtime_env or {}, deadline, report)
+    node_ids = usable_node_ids()
+    sent: list[str] = []
+    if not runtime_env and _ask_ready_workers(packages, node_ids, deadline):
+        prepare_probes(node_ids)
+    else:
+        runtime_env, sent = environment_for_keeper(packages, node_ids, runtime_env or {}, deadline, report)
     actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
     actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
-    actor_options = with_priority(actor_options)
+    actor_options = with_priority_if_needed(actor_options)
     keeper, was_made = create_or_find(
         keeper_name(group),
         lambda: RAY_KEEPER.options(**actor_options).remote(
@@ -153,6 +160,18 @@ def _created(
         ),
     )
     return keeper, was_made, sent if was_made else []
+
+
+def _ask_ready_workers(packages: list[Package], node_ids: list[str], deadline: Deadline) -> bool:
+    """Asks a worker without a runtime environment on each node for its niceness and its packages. Returns whether
+    all nodes have answered that they lack nothing.
+
+    Ray keeps such workers ready, but by default at a low priority. So they get little time, in case they starve.
+    """
+    timeout_s = min(READY_WORKERS_S, deadline.left_s / 2)
+    until_s = time.monotonic() + timeout_s
+    ask_nodes(node_ids, timeout_s)
+    return all_nodes_have(packages, node_ids, max(0.0, until_s - time.monotonic()))
 
 
 def _create_in_helper_process(

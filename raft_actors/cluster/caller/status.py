@@ -52,6 +52,10 @@ from raft_actors.network.priority import NICENESS_VARIABLE
 
 UNREACHABLE: Final = "unreachable"
 """The state shown for a member that reports no state."""
+PRIORITY_ADVICE: Final = (
+    f"shut the store down, and start it with {NICENESS_VARIABLE}=0 in its runtime_env's env_vars, on a Ray that does "
+    "not run under `nice`"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -315,8 +319,17 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
         return None
     return (
         f"the processes of {members_named(list(low))} have niceness {max(low.values())}, so other busy processes on "
-        f"their nodes can make every call many times slower: shut the store down, and start it with "
-        f"{NICENESS_VARIABLE}=0 in its runtime_env's env_vars, on a Ray that does not run under `nice`"
+        f"their nodes can make every call many times slower: {PRIORITY_ADVICE}"
+    )
+
+
+def low_keeper_priority(niceness: int) -> str | None:
+    """Like `low_priority`, for a keeper with this niceness."""
+    if niceness <= 0:
+        return None
+    return (
+        f"the keeper (the actor that restarts members) has niceness {niceness}, so other busy processes on its node "
+        f"can delay every repair: {PRIORITY_ADVICE}"
     )
 
 

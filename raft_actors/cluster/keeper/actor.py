@@ -45,6 +45,7 @@ from raft_actors.network.actors import (
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
+from raft_actors.process import niceness
 
 STOP_TIMEOUT_S: Final = 15.0
 """Seconds that `stop` waits for the running check to end."""
@@ -92,6 +93,7 @@ class Keeper(Supervisor):
         public["settings"] = None if state.settings is None else state.settings.hex()
         public["origin"] = origin_in(state.configuration)
         public["likely_leader"] = self._context.reconciler.leader
+        public["keeper_niceness"] = niceness()
         # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
         return public

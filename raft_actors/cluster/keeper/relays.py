@@ -21,7 +21,7 @@ from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.packages import with_packages
 from raft_actors.network.actors import begin, in_fragments
 from raft_actors.network.head import ask_head
-from raft_actors.network.priority import with_priority
+from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.relay.actor import Relay
 
 RELAY: Final[Any] = ray.remote(num_cpus=0, max_restarts=0, max_pending_calls=64, enable_task_events=False)(
@@ -54,7 +54,7 @@ class Relays:
             self._forget_ended()
             if node_id not in self._by_node:
                 there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-                made = RELAY.options(**with_packages(with_priority({"scheduling_strategy": there})))
+                made = RELAY.options(**with_packages(with_priority_if_needed({"scheduling_strategy": there}, node_id)))
                 actor = ask_head(
                     lambda: made.remote(
                         *in_fragments(packed(self._group, self._idle_s)),

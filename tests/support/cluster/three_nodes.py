@@ -28,6 +28,7 @@ from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.restore.probing import begin_check, name_of, why_unfit
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import BucketError, StartTimeout
+from raft_actors.network.priority import NICENESS_VARIABLE
 from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support.cluster.world import (
     FAST,
@@ -81,8 +82,18 @@ class Nodes:
         """The address at which other drivers connect."""
         return str(self._cluster.address)
 
-    def add(self, rack: str, address: str | None = None, labels: Mapping[str, str] | None = None) -> None:
-        """A node with the label `rack` and any other `labels`, its own data root, and our packages."""
+    def add(
+        self,
+        rack: str,
+        address: str | None = None,
+        labels: Mapping[str, str] | None = None,
+        *,
+        has_setting: bool = True,
+    ) -> None:
+        """A node with the label `rack` and any other `labels`, its own data root, and our packages.
+
+        `has_setting`: whether the node gets `RAY_worker_niceness=0`. If not, it inherits this process's variable.
+        """
         data = str(self._root / rack)
         environment = {
             "NODE_DATA": data,
@@ -91,6 +102,7 @@ class Nodes:
             CHECK_VARIABLE: "1",  # campaigns do not run under pytest
             "RAFT_ACTORS_TEST_FORKSERVERS": self._fork_addresses,
             **(FORKED_AGENTS if self._fork_addresses else {}),
+            **({NICENESS_VARIABLE: "0"} if has_setting else {}),
         }
         node = self._cluster.add_node(
             num_cpus=1,

@@ -24,7 +24,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network import actors as connection
 from raft_actors.network import priority
 from raft_actors.network.actors import create_or_find, in_fragments
-from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, with_priority
+from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, with_priority, with_priority_if_needed
 from raft_actors.peer.actor import peer_actor_options
 from raft_actors.storage.inspection import expand_root
 from tests.unit.cluster.options import options_of
@@ -181,6 +181,59 @@ def test_members_ask_for_their_niceness(
     actors.Actors(options_of(1)).create(MemberId(0), pin_to_address("a"))
     expected = None if requested is None else {"env_vars": {NICENESS_VARIABLE: requested}}
     assert [options.get("runtime_env") for options in made] == [expected] * 2
+
+
+class TestNodesWithTheSetting:
+    @pytest.fixture(autouse=True)
+    def cluster(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Plays the nodes in `values`. A node whose value is None does not answer."""
+        self.values: dict[str, str | None] = {"a": "0", "b": "0"}
+        self.asked: list[str] = []
+        self.inherited: dict[str, Any] = {}
+        head: dict[str, str] = {}
+        played = {
+            "connection": lambda: "connected",
+            "inherited_environment": lambda: self.inherited,
+            "read_from_head": head.get,
+            "write_to_head": head.__setitem__,
+            "_live_node_ids": lambda: list(self.values),
+            "_ask": self.asked.append,
+            "answers_of": lambda refs, _: {node_id: self.values[node_id] for node_id in refs},
+        }
+        for name, stand_in in played.items():
+            monkeypatch.setattr(priority, name, stand_in)
+
+    def ask(self) -> None:
+        priority.ask_nodes(list(self.values), 1.0)
+
+    @pytest.mark.parametrize(("of_b", "is_requested"), [("0", False), ("", True), ("5", True), (None, True)])
+    def test_one_node_without_it_brings_the_request_back(self, of_b: str | None, is_requested: bool) -> None:
+        self.values["b"] = of_b
+        self.ask()
+        assert bool(with_priority_if_needed({})) == bool(with_priority_if_needed({}, "b")) == is_requested
+        assert with_priority_if_needed({}, "a") == {}
+
+    def test_a_node_that_has_joined_counts_as_without_until_it_is_asked(self) -> None:
+        self.ask()
+        self.values["c"] = "0"
+        assert with_priority_if_needed({}) == with_priority({})
+        self.ask()
+        assert (with_priority_if_needed({}), self.asked) == ({}, ["a", "b", "c"])
+
+    def test_the_users_own_niceness_is_still_requested(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.ask()
+        monkeypatch.setenv(NICENESS_VARIABLE, "5")
+        assert with_priority_if_needed({}) == {"runtime_env": {"env_vars": {NICENESS_VARIABLE: "5"}}}
+
+    def test_a_worker_that_has_an_environment_anyway_keeps_the_request(self) -> None:
+        self.ask()
+        given = {"runtime_env": {"pip": ["six"]}}
+        assert with_priority_if_needed(given) == with_priority(given) != given
+
+    def test_a_jobs_variable_does_not_answer_for_the_nodes(self) -> None:
+        self.inherited["env_vars"] = {NICENESS_VARIABLE: "0"}
+        self.ask()
+        assert self.asked == []
 
 
 def test_the_request_for_a_niceness_keeps_the_users_options() -> None:
