@@ -474,6 +474,8 @@ class ClientEngine:
                 self.withdraw(operation for operation in operations if operation not in acquired)
             if leaving:
                 return self._new_batch(pending.kind, leaving)
+        if pending.waiting and capacity > 0:  # they are behind large writes that were held back, and may pass those
+            pending.cut_again_ms = now_ms + 1
         return None
 
     def _new_batch(self, kind: OperationKind, operations: list[Operation]) -> PendingBatch:

@@ -89,6 +89,8 @@ class PendingOperations:
         """The keys of the unfinished batches of writes. No key is in two of them."""
         self.again: list[PendingBatch] = []
         """Batches that need a retry."""
+        self.cut_again_ms = 0
+        """When to call `cut` again, after it has given no batch but has left operations unread."""
         self._limits = limits
         self.expected_count = 0
         self.expected_until_ms = 0
@@ -107,6 +109,7 @@ class PendingOperations:
         """Yields the times at which another call may begin even if no answer arrives."""
         yield self.backoff.until_ms
         yield self.expected_until_ms
+        yield self.cut_again_ms
         for slots in self.slots.values():
             if not slots.calls:
                 continue
@@ -171,7 +174,7 @@ class PendingOperations:
 
     def cut(self, count_max: int) -> list[Operation]:
         """Dequeue the next batch from among the first `count_max` operations that need not be held back. The list is
-        empty if there are none.
+        empty if there are none, or if it has held back `batch_keys_max` keys before it found one.
 
         These operations are skipped, and keep their position in the queue:
 

@@ -149,3 +149,17 @@ class TestHeldBack:
         assert store.put("b", 0, lease=lease) < held[0].result()
         held[-1].result()
         assert store.get("a") == "early" + "!" * len(held)
+
+    def test_another_key_passes_more_held_keys_than_one_cut_reads(
+        self, sim: Simulation[kv.Client], store: kv.Client
+    ) -> None:
+        large = dict.fromkeys(["a", *map(str, range(5_000))], 0)
+
+        async def put_other() -> float:
+            began_s = sim.now_s
+            await store.aio.put("b", 0)
+            return sim.now_s - began_s
+
+        sim.sleep(0.02)  # the lost call is late by now, so no timer is left before its repeat
+        *_, waited_s = sim.gather(store.aio.put_many(large), store.aio.put_many(large), put_other())
+        assert waited_s < 0.02
