@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
+.PHONY: help demo clean lint fix verify test test-store-alone test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
 	test-macos test-newest-ray test-slow-clusters lint-workflows campaign bench results docs constraints release-check \
 	release-data
 
@@ -114,6 +114,9 @@ fix: $(STAMP) ## Format the code, and fix the lint errors that ruff can fix.
 	$(BIN)/ruff format
 
 ##@ More tests
+
+test-store-alone: $(STAMP) ## Run the store's quick tests in a copy without durable actors, Serve tasks and Optuna.
+	$(RUN) tests.store_alone
 
 test-rest: $(STAMP) ## Run the tests that CI adds to `make test`: long ones, and those of internal parts.
 	@$(call run-parts,$(REST:part-%=%))

@@ -37,6 +37,7 @@ if as_macos.VARIABLE in os.environ:
 # pyproject.toml turns the loading of installed plugins off.
 pytest_plugins = [
     "raft_actors.kv.pytest_plugin",
+    "tests.support.built_on_store",
     "tests.support.leaks",
     "tests.support.reporting",
     "tests.support.tiers",

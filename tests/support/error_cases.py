@@ -13,8 +13,6 @@ import pytest
 
 from raft_actors import errors
 from raft_actors.kv import errors as store
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.serve.errors import TaskFailed
 
 
 class Case(NamedTuple):
@@ -102,9 +100,3 @@ SETTING_MISSING = _rejection(store.SETTING_MISSING)
 RESULT_TOO_LARGE = Case(store.SizeLimitExceeded, "have this prefix|fit in one answer")
 VALUE_NOT_NATIVE = Case(store.TypeMismatch, "the value holds|is of no use")
 WRITE_IN_TRANSACTION = Case(store.InvalidArgument, "inside a transaction")
-
-ACTOR_UNNAMED = Case(DurableActorError, "key= has returned|no longer knows this actor")
-CLASS_OUTDATED = Case(DurableActorError, "from the newer class")
-STATE_OF_OTHER_JOB = Case(DurableActorError, "another job has left .*across_jobs=True.*=False.*kv.delete_durable")
-TASK_INTERRUPTED = Case(TaskFailed, "its replica was lost")
-TIME_LIMIT_EXCEEDED = Case(TaskFailed, "time_limit")

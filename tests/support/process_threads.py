@@ -1,15 +1,15 @@
-"""Ends the threads that the product keeps for as long as its process lives, so that none outlives a test."""
+"""Ends the threads that the product keeps for as long as its process lives, so that none outlives a test.
+
+What is built on the store is imported only where it is ended, because the store's tests also run without it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sys
 
-from raft_actors.kv.durable_actors.calls import watchdog
-from raft_actors.kv.durable_actors.commit import live
-from raft_actors.kv.durable_actors.entities.caller import handles
 from raft_actors.network import disconnecting
-from raft_actors.serve import blocking
 from tests.support.kv.waiters import until
 
 
@@ -30,6 +30,8 @@ def end_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def end_the_loop_of_blocking_calls() -> None:
+    from raft_actors.serve import blocking
+
     if blocking._loop.cache_info().currsize:
         loop = blocking._loop(os.getpid())
         blocking._loop.cache_clear()
@@ -38,6 +40,9 @@ def end_the_loop_of_blocking_calls() -> None:
 
 def end_durable_objects() -> None:
     """For objects of a store that is not a test store, and so does not end its objects."""
+    from raft_actors.kv.durable_actors.calls import watchdog
+    from raft_actors.kv.durable_actors.commit import live
+
     for each in list(live._BY_ID.values()):
         each.timers.close()
         each.discard()
@@ -46,6 +51,8 @@ def end_durable_objects() -> None:
 
 def end_the_routes_to_entities() -> None:
     """A process keeps one client for each collection that it has called."""
+    from raft_actors.kv.durable_actors.entities.caller import handles
+
     while handles._ROUTES:
         _, (_, route) = handles._ROUTES.popitem()
         if "store" in vars(route):  # else the route has never connected
@@ -54,7 +61,9 @@ def end_the_routes_to_entities() -> None:
 
 def end_the_drivers_threads() -> None:
     """For the end of a file of tests on Ray, which is like the end of a program."""
-    end_durable_objects()
-    end_the_routes_to_entities()
-    end_the_loop_of_blocking_calls()
+    if "raft_actors.kv.durable_actors" in sys.modules:
+        end_durable_objects()
+        end_the_routes_to_entities()
+    if "raft_actors.serve" in sys.modules:
+        end_the_loop_of_blocking_calls()
     disconnecting.run_hooks()

@@ -28,8 +28,8 @@ from raft_actors.kv.cli import doctor
 from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.process import ray_process
-from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
+from tests.support.kv import durable_errors
 
 pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
@@ -262,7 +262,7 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     address = ray.get_runtime_context().gcs_address
     command = [sys.executable, "-c", OTHER_JOB + STILL_RUNNING, address]
     namespace = subprocess.check_output(command, text=True, timeout=4 * PATIENCE_S).split()[-2]
-    with error_cases.STATE_OF_OTHER_JOB.raises():
+    with durable_errors.STATE_OF_OTHER_JOB.raises():
         counter_class()()
 
     with pytest.raises(ActorDiedError, match=r"a running actor of another job .*across_jobs=False") as raised:
@@ -276,7 +276,7 @@ def test_an_actor_asks_before_it_continues_from_the_state_of_another_job(store: 
     asked = create("progress", {})
     ended = "'progress' .* is dead: another job"  # without any call
     eventually(lambda: any(re.search(ended, risk) for risk in start_findings(STORE, PATIENCE_S)[1]))
-    with pytest.raises(ActorDiedError, match=error_cases.STATE_OF_OTHER_JOB.pattern):
+    with pytest.raises(ActorDiedError, match=durable_errors.STATE_OF_OTHER_JOB.pattern):
         get(asked.add.remote())
     continued = create("progress", {"across_jobs": True})
     assert get(continued.add.remote()) == 11
@@ -324,7 +324,7 @@ def test_an_older_class_frees_its_name_and_the_doctor_names_it(store: kv.Client,
 
     assert counter_class(key="app/aging", version=2)().add() == 1
     older = create(1)
-    with pytest.raises(ActorDiedError, match=error_cases.CLASS_OUTDATED.pattern):
+    with pytest.raises(ActorDiedError, match=durable_errors.CLASS_OUTDATED.pattern):
         get(older.add.remote())
     newer = create(2)
     assert (get(newer.add.remote()), get(create(1).add.remote())) == (2, 3)  # a living actor keeps its name

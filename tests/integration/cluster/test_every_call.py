@@ -26,8 +26,6 @@ pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 CONFIG = kv.Config(raft=FAST)
 STEADY = raft_actors.RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
 """Long timeouts, so that a stall of a second or two causes no election and no failed transfer."""
-DURABLE_ACTORS = [name for name in kv.__all__ if ".durable_actors." in getattr(getattr(kv, name), "__module__", "")]
-"""test_durable_actors.py uses these."""
 CLASSES = [
     "Client",
     "Transaction",
@@ -243,7 +241,7 @@ def test_every_client_call_works(running: str, prefix: str) -> None:
 
 
 def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of", *DURABLE_ACTORS)}
+    called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of")}
     called |= {f"{kv.admin.__name__}.{verb}_archive" for verb in ("inspect", "verify", "delete")}  # these need no Ray
     package, admin, backup = Spy(kv, called), Spy(kv.admin, called), str(tmp_path / "backup")
 
@@ -263,12 +261,6 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         await members.remove(1)
         assert [member.id for member in await members.list()] == [0, 2]
         assert (await package.status(group_name)).has_quorum
-        with pytest.raises(kv.errors.NotFound):  # test_durable_actors.py copies real states
-            await admin.copy_durable(store.real, "missing", "copy")
-        assert await admin.list_messages(store.real) == []  # test_durable_actors.py repairs real messages
-        for change in (admin.repeat_message, admin.remove_message):
-            with pytest.raises(kv.errors.NotFound):
-                await change(store.real, "missing", "s/t/idle")
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)
         other_quota = kv.Config(raft=STEADY, limits=kv.Limits(state_bytes_max=10**6))
@@ -294,7 +286,8 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         f"{module.__name__}.{name}"
         for module in (kv, kv.admin)
         for name in module.__all__
-        if inspect.isfunction(getattr(module, name))
+        if inspect.isfunction(function := getattr(module, name))
+        if ".durable_actors." not in function.__module__  # test_durable_actors.py uses those
     }
     assert (functions | calls_of(raft_actors.Members)) - called == set()
 

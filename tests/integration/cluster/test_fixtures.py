@@ -16,7 +16,6 @@ import ray
 from raft_actors import StartTimeout, kv
 from raft_actors.client.discovery import group_options
 from raft_actors.kv.testing import on_ray, ray_store
-from raft_actors.optuna import JournalBackend
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, kill_process, leader_of, row_of
 from tests.support.kv.contract import Elapse, StoreContract
@@ -110,6 +109,8 @@ class TestTheFixture:
 @pytest.mark.long
 @pytest.mark.slow_cluster
 def test_eight_tasks_make_400_distinct_trials_while_the_leader_is_killed(store: kv.Client) -> None:
+    from raft_actors.optuna import JournalBackend  # the quick tests of this file also run without it
+
     @ray.remote(num_cpus=0, max_retries=0)
     def search(storage: optuna.storages.JournalStorage) -> list[int]:
         numbers = []

@@ -29,9 +29,9 @@ from ray.serve.task_consumer import instantiate_adapter_from_config, task_consum
 from raft_actors import UnknownStore, kv
 from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
-from tests.support import error_cases
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
+from tests.support.kv import task_errors
 from tests.support.process_threads import end_loop
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 
@@ -192,7 +192,7 @@ def test_both_dead_letter_queues_have_consumers(name: str, store: kv.Client) -> 
     assert store.wait_for(f"letters/{task.id}") == ["unknown", "[1]", "{}"]
 
     task = tasks.enqueue_task_sync("die")
-    assert error_cases.TASK_INTERRUPTED.matches(ended(tasks, task)[1])
+    assert task_errors.TASK_INTERRUPTED.matches(ended(tasks, task)[1])
     assert "TaskFailed: the task failed because its replica was lost" in store.wait_for(f"letters/{task.id}")[0]
     assert store.get("deaths") == 2
 
@@ -279,7 +279,7 @@ def test_a_time_limit_cancels_a_coroutine_and_replaces_the_replica_of_a_hung_thr
     for handler in ("hang_async", "hang", None):
         pids.append(ended(tasks, tasks.enqueue_task_sync("pid", time_limit=60))[1])
         if handler:
-            assert error_cases.TIME_LIMIT_EXCEEDED.matches(ended(tasks, tasks.enqueue_task_sync(handler))[1])
+            assert task_errors.TIME_LIMIT_EXCEEDED.matches(ended(tasks, tasks.enqueue_task_sync(handler))[1])
     assert pids[0] == pids[1] != pids[2]
     eventually(lambda: not psutil.pid_exists(pids[0]))
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import SessionLimits
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.formats import ARCHIVE_FORMAT
 from raft_actors.archive.reading import PointReader
@@ -15,12 +16,13 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import survey
 from raft_actors.core.entries import Command, Entry, Genesis
 from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.kv.config import decode_genesis_settings
+from raft_actors.kv.config import Limits, decode_genesis_settings
 from raft_actors.kv.protocol.commands import ConditionKind, Opcode
 from raft_actors.kv.protocol.encoded import ValueKind
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.queue_entries import EntryState
+from raft_actors.kv.server.snapshot import SnapshotContent, read_snapshot
 from raft_actors.protocol.application_messages import Apply, Epoch
 from raft_actors.protocol.batches import split_batches
 from raft_actors.storage.backups import BackupReader
@@ -114,3 +116,13 @@ def vocabulary() -> dict[str, dict[str, int]]:
 
 def format_numbers() -> dict[str, int]:
     return {"files": FORMAT_VERSION, "copy": ARCHIVE_FORMAT}
+
+
+def content_of(history: History) -> SnapshotContent:
+    class Reader(KVMachine):
+        def restore(self, chunks: Iterable[memoryview]) -> None:
+            self.content = read_snapshot(chunks)
+
+    reader = Reader(Limits())
+    ApplicationHost(reader, SessionLimits()).restore(map(memoryview, history.chunks))
+    return reader.content

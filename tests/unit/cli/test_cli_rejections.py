@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 
 from raft_actors import kv
 from raft_actors.analysis.__main__ import main as raft_analysis
-from raft_actors.kv.cli import top
+from raft_actors.kv.cli import plugins, top
 from raft_actors.kv.cli.main import cli, losses
 from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
@@ -25,7 +25,7 @@ from tests.support.repository.sources import ROOT
 pytestmark = pytest.mark.quick
 
 COMMANDS = {
-    *("count", "delete-prefix", "names", "quota", "flush", "actors", "actor", "messages", "copy-actor"),
+    *("count", "delete-prefix", "names", "quota", "flush"),
     "append",
     "bench",
     "archive",
@@ -43,14 +43,14 @@ COMMANDS = {
     "member",
     "move-leader",
 }
-COMMANDS |= {"recover", "snapshot", "start", "status", "top", "watch", "locks", "unlock", "queue"}
+COMMANDS |= {"recover", "snapshot", "start", "status", "top", "watch", "locks", "unlock", "queue", *plugins.COMMANDS}
 
 
 def invoke(*words: str, stdin: str | None = None) -> Result:
     return CliRunner(env={"RAY_ADDRESS": ""}).invoke(cli, words, input=stdin, prog_name="raft-kv")
 
 
-QUESTIONS = {"actor", "unlock", "get", "delete", "status", "doctor"}
+QUESTIONS = {"unlock", "get", "delete", "status", "doctor"}
 """Commands whose exit code 1 means "no", and which therefore fail with code 2."""
 
 
@@ -90,7 +90,7 @@ class TestWithoutRay:
             ),
             *(
                 ["scan"],
-                *(["watch"], ["locks"], ["unlock", "x"], ["queue", "x"], ["actors"], ["actor", "x"]),
+                *(["watch"], ["locks"], ["unlock", "x"], ["queue", "x"]),
                 ["dump"],
                 ["doctor"],
                 ["restart-member", "0"],

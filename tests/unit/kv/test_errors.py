@@ -5,13 +5,10 @@ from __future__ import annotations
 import inspect
 import pickle
 
-import cloudpickle
 import pytest
-from ray.exceptions import RayTaskError
 
 import raft_actors
-from raft_actors import kv, serve
-from raft_actors.errors import Outcome, RaftActorsError
+from raft_actors import kv
 from raft_actors.kv import errors
 from raft_actors.kv.errors import (
     LEASE_TTL_INVALID,
@@ -22,97 +19,22 @@ from raft_actors.kv.errors import (
 )
 from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.results import REJECTION_CODES, decode_version, encode_number, encode_rejection
-from raft_actors.serve.task_records import TaskRecord
+from tests.support.kv.error_contract import ErrorContract, attributes
 
 pytestmark = pytest.mark.quick
 
-EXPORTED = [*(getattr(each, name) for each in (raft_actors, kv.errors) for name in each.__all__), *vars(serve).values()]
+EXPORTED = [getattr(each, name) for each in (raft_actors, kv.errors) for name in each.__all__]
 ALL = list(dict.fromkeys(each for each in EXPORTED if inspect.isclass(each) and issubclass(each, Exception)))
 REJECTIONS = [each for each in vars(errors).values() if isinstance(each, errors.Rejection)]
-UNKNOWN = {
-    *("Interrupted", "ChangesLost"),
-    *("RaftActorsError", "StartFailed", "StartTimeout", "PeerFailed", "StorageError", "BucketError"),
-    *("TaskFailed", "ResultDropped", "FlushFailed", "Timeout", "TimeLimitReached"),
-}
-RETRYABLE = {
-    *("ServiceUnavailable", "Timeout", "NoQuorum", "HeadUnreachable", "Overloaded", "LogFull", "DiskFull"),
-    *("UnknownStore", "StartTimeout", "FlushFailed", "Conflict", "Empty", "Full", "StoreFull", "RateExceeded"),
-}
 
 
-def example(cls: type[RaftActorsError]) -> RaftActorsError:
-    """Returns an error in which every attribute differs from its class's default."""
-    outcome: Outcome = "not_done" if cls.default_outcome == "unknown" else "unknown"
-    return cls("what to do", outcome=outcome, retryable=not cls.default_retryable, code="Case", seconds=3)
-
-
-def attributes(error: RaftActorsError) -> tuple[object, ...]:
-    return error.message, error.details, error.outcome, error.retryable, error.code
-
-
-def test_all_errors_derive_from_raft_actors_error() -> None:
+def test_the_packages_share_one_base_class() -> None:
     assert kv.RaftActorsError is raft_actors.RaftActorsError
-    assert all(issubclass(each, RaftActorsError) for each in ALL)
-
-
-def test_only_a_call_that_ran_out_of_time_raises_an_os_error() -> None:
-    """`TimeoutError` is an `OSError`."""
-    assert {each for each in ALL if issubclass(each, OSError)} == {kv.Timeout, kv.errors.StartTimeout}
-
-
-def test_a_stored_error_whose_class_is_gone_is_unreadable_and_a_task_keeps_its_text() -> None:
-    stored = (
-        kv.Client("test").encode(serve.ResultDropped("it was lost")).data.replace(b"ResultDropped", b"ResultMissing")
-    )
-    with pytest.raises(kv.errors.ValueUnreadable):
-        kv.decode(kv.types.Encoded(stored))
-    record = TaskRecord(name="add", created_at=0.0, status="FAILURE", error="Gone: it was lost", result=stored)
-    assert (type(found := record.decoded_result(True)), str(found)) == (serve.TaskFailed, "Gone: it was lost")
 
 
 @pytest.mark.parametrize("cls", ALL, ids=lambda cls: cls.__name__)
-class TestEveryError:
-    def test_the_default_outcome_is_as_documented(self, cls: type[RaftActorsError]) -> None:
-        assert cls("what to do").outcome == ("unknown" if cls.__name__ in UNKNOWN else "not_done")
-
-    def test_the_default_of_retryable_is_as_documented(self, cls: type[RaftActorsError]) -> None:
-        assert cls("what to do").retryable is (cls.__name__ in RETRYABLE)
-
-    @pytest.mark.parametrize("pickler", [pickle, cloudpickle], ids=["pickle", "cloudpickle"])
-    def test_an_error_survives_pickling(self, cls: type[RaftActorsError], pickler: object) -> None:
-        error = example(cls)
-        copy = pickle.loads(pickler.dumps(error))  # type: ignore[attr-defined]
-        assert type(copy) is cls
-        assert (str(copy), attributes(copy)) == (str(error), attributes(error))
-
-    def test_an_error_can_be_raised_as_a_wrapping_subclass(self, cls: type[RaftActorsError]) -> None:
-        """Ray re-raises a task's error as an instance of a class made of its own error and the task's."""
-        cause = example(cls)
-
-        class TaskError(Exception):
-            pass
-
-        class Dual(TaskError, cls):  # type: ignore[valid-type,misc]
-            def __init__(self, cause: RaftActorsError) -> None:
-                self.cause = cause
-                self.args = (cause,)
-
-            def __getattr__(self, name: str) -> object:
-                return getattr(self.cause, name)
-
-        with pytest.raises(cls) as caught:
-            raise Dual(cause)
-        assert str(caught.value) == str(cause)
-        for name, value in cause.details.items():
-            assert getattr(caught.value, name) == value
-        assert attributes(caught.value) == attributes(cause)
-
-    def test_an_error_survives_rays_own_wrapper(self, cls: type[RaftActorsError]) -> None:
-        cause = example(cls)
-        sent = RayTaskError("task", "traceback", cause).to_bytes()
-        raised = RayTaskError.from_bytes(sent).as_instanceof_cause()
-        assert isinstance(raised, cls)
-        assert attributes(raised) == attributes(cause)
+class TestEveryError(ErrorContract):
+    pass
 
 
 class TestRejectionsTravelInResults:

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.store import read_ranges
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX, Opcode
 from raft_actors.kv.protocol.encoded import ITEM, pack_many
@@ -139,8 +138,8 @@ def test_one_query_reads_many_ranges_whole_and_costs_no_more_than_a_scan(store: 
     store.put_many({"small/a": 1, "single": 2})
     store.put_many({f"medium/{number}": 0 for number in range(SCAN_LIMIT_MAX // 10)})
     store.put_many({f"large/{number}": 0 for number in range(SCAN_LIMIT_MAX // 4)})
-    small, large, none, *others = read_ranges(
-        store, [("small/", "single", "no"), ("large/",), ("no",), *[("medium/",)] * 10]
-    )
+    ranges = [("small/", "single", "no"), ("large/",), ("no",), *[("medium/",)] * 10]
+    pages = store._calls.wait(store._requests.scan_many(ranges))
+    small, large, none, *others = [None if page.more else page.items for page in pages]
     assert (list(small or ()), large, none) == (["single", "small/a"], None, {})
     assert [each and len(each) for each in others] == [SCAN_LIMIT_MAX // 10] * 8 + [None] * 2

@@ -7,18 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 
-from raft_actors import kv
-from raft_actors.application.host import ApplicationHost
-from raft_actors.application.settings import SessionLimits
 from raft_actors.core.entries import Command, Configuration, Noop
-from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.layout import ENTITIES, ActorKeys
-from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.protocol.commands import ConditionKind, Opcode, decode_commit
 from raft_actors.kv.protocol.encoded import ITEM, SETTINGS, ValueKind
 from raft_actors.kv.protocol.names import NameKind
@@ -27,10 +19,8 @@ from raft_actors.kv.server import machine
 from raft_actors.kv.server.key_records import HEAD
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import EntryState, is_index, parse_entry
-from raft_actors.kv.server.snapshot import SnapshotContent, read_snapshot
-from tests.support.kv.waiters import LONG_S
 from tests.support.releases import RELEASES, ReleaseData
-from tests.support.releases.replay import History, format_numbers, histories, outcomes, vocabulary
+from tests.support.releases.replay import History, content_of, format_numbers, histories, outcomes, vocabulary
 
 pytestmark = pytest.mark.quick
 
@@ -59,38 +49,6 @@ def test_numbers_keep_their_meaning_and_new_ones_raise_the_formats(release: str,
     if added - {("Opcode", opcode.name) for opcode in set(Opcode) - COMMANDS}:
         stale = [name for name, number in format_numbers().items() if number <= facts["formats"][name]]
         assert not stale, f"{release} would skip the new commands in silence: raise these format numbers"
-
-
-class Heir:
-    """An entity that continues from any state."""
-
-    def __init__(self, _: str) -> None:
-        pass
-
-    def keep(self, text: str) -> None:
-        self.text = text
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path: Path, kv_store: kv.Client) -> None:
-    for block in content_of(histories(ReleaseData.unpack(release, tmp_path))["backup"]).blocks:
-        for key, record in zip(block.keys, block.records, strict=True):
-            if key.startswith(b".durable/"):
-                unreserved(kv_store).put(key.decode(), kv.types.Encoded(record[HEAD.size :]))
-
-    def read(key: str) -> dict[str, Any]:
-        state = kv.read_durable(kv_store, key)
-        return state | {"replay": list(state.get("replay", ()))}  # NumPy compares the arrays of a list, not of a deque
-
-    states = [state for state in kv.list_durable(kv_store) if not state.key.startswith(ENTITIES)]
-    assert states
-    for state in states:
-        target = f".entities/{state.key}/heir"
-        kv.admin.copy_durable(kv_store, state.key, target)
-        heirs = kv.entities(kv.durable(type(state.class_name, (Heir,), {})), state.key)
-        heirs["heir"].keep.remote("word " * 500).result(LONG_S)
-        assert kv_store.get(ActorKeys(target).manifest)["format"] == 6
-        np.testing.assert_equal(read(target), read(state.key) | {"text": "word " * 500})
 
 
 @pytest.fixture(scope="module")
@@ -130,13 +88,3 @@ def condition_kinds(commands: Iterable[bytes]) -> Iterator[ConditionKind]:
         if command[0] in (Opcode.COMMIT, Opcode.TRANSACT):
             commit = command if command[0] == Opcode.COMMIT else decode_transact(command).commit
             yield from (kind for kind, _, _ in decode_commit(commit)[0])
-
-
-def content_of(history: History) -> SnapshotContent:
-    class Reader(machine.KVMachine):
-        def restore(self, chunks: Iterable[memoryview]) -> None:
-            self.content = read_snapshot(chunks)
-
-    reader = Reader(Limits())
-    ApplicationHost(reader, SessionLimits()).restore(map(memoryview, history.chunks))
-    return reader.content

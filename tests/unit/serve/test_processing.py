@@ -27,6 +27,7 @@ from raft_actors.serve import processing
 from raft_actors.serve.processing import LOG
 from raft_actors.serve.shortage import Shortage
 from tests.support import error_cases
+from tests.support.kv import task_errors
 from tests.support.kv.pickles import OnlyItsWriterReads
 from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
@@ -332,7 +333,7 @@ class TestTimeLimits:
         app = apps(max_retries=1, adapter_options={"time_limit": 0.01, "backoff_s": (0, 0)})
         consumer = app.start(hang=async_handler(hang), id=abs)
         status, failure = app.ended(task := app.enqueue("hang"))
-        assert (status, error_cases.TIME_LIMIT_EXCEEDED.matches(failure), len(app.arguments_in("failed"))) == (
+        assert (status, task_errors.TIME_LIMIT_EXCEEDED.matches(failure), len(app.arguments_in("failed"))) == (
             "FAILURE",
             True,
             1,
@@ -353,7 +354,7 @@ class TestTimeLimits:
         app, gate = apps(max_retries=0), Gate()
         late, following = app.enqueue("wait", 1, time_limit=0.01), app.enqueue("wait", 2)
         consumer = app.start(wait=gate)
-        assert error_cases.TIME_LIMIT_EXCEEDED.matches(app.ended(late)[1])
+        assert task_errors.TIME_LIMIT_EXCEEDED.matches(app.ended(late)[1])
         until(lambda: [report.get("FAILURE") for report in app.metrics()["consumers"].values()] == [1])
         assert app.metrics()["waiting"] == 1
         gate.open()
@@ -389,7 +390,7 @@ class TestTimeLimits:
         consumer = app.start(2, thread=hung, stubborn=stubborn, beside=beside)
         neighbour = app.enqueue("beside", 1)
         until(lambda: beside.entered == [1])
-        assert error_cases.TIME_LIMIT_EXCEEDED.matches(app.ended(app.enqueue(name, time_limit=0.01))[1])
+        assert task_errors.TIME_LIMIT_EXCEEDED.matches(app.ended(app.enqueue(name, time_limit=0.01))[1])
         until(is_unhealthy)
         beside.open()
         assert app.ended(neighbour) == ("SUCCESS", 1)
@@ -491,7 +492,7 @@ class TestConsumerCrashes:
         app.start(3, killer=lambda: False, neighbour=lambda: False)  # the killer would succeed if it ran again
         ends = [app.ended(task) for task in tasks]
         status, failure = ends.pop(killer_at)
-        assert (status, error_cases.TASK_INTERRUPTED.matches(failure), ends) == (
+        assert (status, task_errors.TASK_INTERRUPTED.matches(failure), ends) == (
             "FAILURE",
             True,
             [("SUCCESS", False)] * 2,
@@ -530,5 +531,5 @@ class TestConsumerCrashes:
             testing.crash(app.queue.claim())
             kv_clock.advance(EXPIRY_S)
         app.start(exit=sys.exit)
-        assert error_cases.TASK_INTERRUPTED.matches(app.ended(task)[1])
+        assert task_errors.TASK_INTERRUPTED.matches(app.ended(task)[1])
         assert app.arguments_in("failed")[0][2] == text

@@ -16,9 +16,11 @@ from typing import Any
 import pytest
 
 from raft_actors import ConfigError, IncompatibleVersion, kv
+from raft_actors.kv.cli.input_files import UNPICKLED_PREFIXES
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve.blocking import run_blocking
 from raft_actors.serve.config import QueueConfig
+from raft_actors.serve.task_records import task_keys
 from raft_actors.serve.tasks import TASKS_AT_ONCE_MAX
 from tests.support import error_cases
 from tests.support.kv.tasks import App
@@ -318,3 +320,7 @@ def test_a_bad_setting_is_rejected_by_name(changes: dict[str, Any], named: str) 
     assert QueueConfig.of(SimpleNamespace(**good)).adapter_config.store == "jobs"
     with pytest.raises(ConfigError, match=named):
         QueueConfig.of(SimpleNamespace(**good | changes))
+
+
+def test_raft_kv_load_knows_that_a_tasks_keys_hold_pickles() -> None:
+    assert {key.startswith(UNPICKLED_PREFIXES) for key in task_keys("queue", "id")} == {True}

@@ -12,12 +12,10 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raft_actors import ConfigError, UnknownStore, kv
-from raft_actors.kv import discovery
 from raft_actors.kv.recipes import watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import crash, memory, memory_store, ray_store
@@ -85,7 +83,7 @@ def test_a_client_never_reaches_the_next_tests_store() -> None:
     assert not held.alive
     with memory_store() as store:
         calls = [lambda: unused.put("a", 2), lambda: asyncio.run(kept.aio.put("a", 2)), counter.add, kept.watch]
-        calls += [kept.lock("x").acquire, lambda: kv.delete_durable(kept, "a"), lambda: copy.deepcopy(kept)]
+        calls += [kept.lock("x").acquire, lambda: copy.deepcopy(kept)]
         for call in (*calls, lambda: connect().get("a")):
             with pytest.raises(UnknownStore, match="clear that cache"):
                 call()
@@ -115,48 +113,6 @@ def test_every_store_is_empty_beside_a_thread_that_keeps_connecting() -> None:
         finally:
             stop.set()
         reading.result(LONG_S)
-
-
-@pytest.mark.parametrize("write_behind_s", [None, 3600])
-def test_a_durable_object_ends_with_its_store(write_behind_s: float | None) -> None:
-    @kv.durable(write_behind_s=write_behind_s)
-    class Tickets:
-        issued = 0
-
-        def take(self) -> None:
-            self.issued += 1
-
-    threads = set(threading.enumerate())
-    with memory_store():
-        (tickets := Tickets()).take()
-    until(lambda: set(threading.enumerate()) <= threads)
-    with memory_store() as store:
-        with pytest.raises(UnknownStore, match="create the object, again"):
-            tickets.take()
-        assert (tickets.issued, kv.list_durable(store), Tickets().issued) == (1, [], 0)
-
-
-def test_what_connects_while_its_store_ends_never_reaches_the_next_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    @kv.durable
-    class Tickets:
-        def take(self) -> None:
-            self.issued = 1
-
-    def connect_after_the_end(*args: Any, **options: Any) -> kv.Client:
-        first.close()
-        return kv.Client(*args, **options)
-
-    with monkeypatch.context() as patch, contextlib.ExitStack() as first:
-        patch.setattr(discovery, "Client", connect_after_the_end)
-        first.enter_context(memory_store())
-        with pytest.raises(UnknownStore, match="has ended"):
-            kv.connect()
-        first.enter_context(memory_store())
-        tickets = Tickets()
-    with memory_store() as store:
-        with pytest.raises(UnknownStore, match="has ended"):
-            tickets.take()
-        assert kv.list_durable(store) == []
 
 
 def test_closing_the_store_ends_all_waits_and_threads() -> None:

@@ -13,7 +13,7 @@ waits until the fork exits.
 from __future__ import annotations
 
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import runpy
@@ -32,10 +32,9 @@ LOADED = (
     "raft_actors.cluster.keeper.actor",
     "raft_actors.peer.actor",
     "raft_actors.kv.server.actor",
-    "raft_actors.kv.durable_actors.decorator",
-    "raft_actors.kv.durable_actors.entities.caller.ray_route",
     "raft_actors.kv.lifecycle",
 )
+DURABLE_ACTORS = "raft_actors.kv.durable_actors"
 
 
 def run_in_fork(address: str) -> None:
@@ -99,6 +98,9 @@ def load(environment: dict[str, str]) -> None:
     ray.actor.ActorClassID = UrandomClassID
     for name in LOADED:
         importlib.import_module(name)
+    if importlib.util.find_spec(DURABLE_ACTORS):  # the copy of tests/store_alone.py has none
+        for name in ("decorator", "entities.caller.ray_route"):
+            importlib.import_module(f"{DURABLE_ACTORS}.{name}")
     ray.actor.ActorClassID = ray.ActorClassID
     gc.freeze()
 

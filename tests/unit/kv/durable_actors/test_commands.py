@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from contextlib import nullcontext
 from fractions import Fraction
@@ -213,3 +214,24 @@ def test_a_rejected_credit_is_listed_repeated_and_removed(
     _, [removed] = invoke(row["target"], "--remove", row["id"], "--allow-pickle")
     assert removed["arguments"]["args"] == [{"kv:repr": "Fraction(1, 2)"}]
     wallets.wait_until_delivered()
+
+
+def test_the_help_lists_the_commands_in_their_own_section() -> None:
+    section = CliRunner().invoke(cli, ["--help"], terminal_width=200).stdout.partition("\nDurable actors:\n")[2]
+    assert re.findall(r"^  (\S+)", section, re.MULTILINE) == ["actors", "actor", "messages", "copy-actor"]
+
+
+@pytest.mark.parametrize(("words", "exit_code"), [(["actors"], 1), (["actor", "x"], 2)])
+def test_a_command_says_in_one_sentence_how_to_start_ray(words: list[str], exit_code: int) -> None:
+    result = CliRunner().invoke(cli, [*words, "--address", "127.0.0.1:1"])
+    assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (exit_code, "", 1)
+    assert "`ray start --head`" in result.stderr
+
+
+def test_the_calls_for_operators_do_not_find_a_missing_state(kv_store: kv.Client) -> None:
+    with pytest.raises(kv.errors.NotFound):
+        kv.admin.copy_durable(kv_store, "missing", "copy")
+    assert kv.admin.list_messages(kv_store) == []
+    for change in (kv.admin.repeat_message, kv.admin.remove_message):
+        with pytest.raises(kv.errors.NotFound):
+            change(kv_store, "missing", "s/t/idle")

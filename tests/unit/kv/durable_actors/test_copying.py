@@ -11,17 +11,21 @@ from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import Any
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.client.sender import GroupClient
 from raft_actors.kv.durable_actors.admin import copying, inspection, removal
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorKeys
 from raft_actors.kv.durable_actors.process import ray_process
 from raft_actors.kv.testing import ManualClock, memory_store
 from tests.support import error_cases
+from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, after, answer_lost, call, die, passes
+from tests.support.kv.watched import WatchedServers
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
 
@@ -304,7 +308,7 @@ def test_a_lower_version_waits_for_the_end_of_the_actor_and_a_higher_one_ends_it
     older = shop()
     assert (older.add("c"), orders(store)) == (2, ["a", "c"])
     copy("migrated")
-    with error_cases.CLASS_OUTDATED.raises():
+    with durable_errors.CLASS_OUTDATED.raises():
         older.add("d")
     assert rig.processes[-1].has_ended
 
@@ -358,3 +362,16 @@ def test_a_source_must_be_another_whole_state(store: kv.Client) -> None:
     copy("it", UNNAMED + "dead")  # like a state whose clean-up has begun, it has no head
     with pytest.raises(kv.errors.NotFound, match="deleted or replaced"):
         copy(UNNAMED + "dead")
+
+
+@pytest.mark.parametrize("read", [kv.read_durable, lambda store, key: kv.admin.copy_durable(store, key, "copy")])
+def test_a_read_of_a_durable_actor_raises_at_the_clients_timeout(read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch would wait for a minute in this outage."""
+    monkeypatch.setattr(inspection, "read_manifest", lambda *_: Mock(attributes_subtree="0" * 12))
+    silent = WatchedServers()
+    silent.silence(0, 1, 2)
+    with (
+        kv.Client("test", timeout_s=0.5, make_client=lambda: GroupClient("test", silent)) as client,
+        pytest.raises(kv.Timeout, match=r"did not answer a read within 0\.5 s"),
+    ):
+        read(client, "actor")

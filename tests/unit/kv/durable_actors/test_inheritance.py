@@ -19,7 +19,7 @@ from raft_actors.kv.durable_actors.process import advice, ray_process
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.network import ray_internals
-from tests.support import error_cases
+from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, die
 
 MANIFEST = ActorKeys("it").manifest
@@ -49,7 +49,7 @@ def second_job(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
 class TestASecondJob:
     def test_its_constructor_raises_and_writes_nothing(self, rig: DurableRig) -> None:
         write_count = rig.write_count
-        with error_cases.STATE_OF_OTHER_JOB.raises():
+        with durable_errors.STATE_OF_OTHER_JOB.raises():
             progress()
         assert rig.write_count == write_count
 
@@ -59,7 +59,7 @@ class TestASecondJob:
         rig.actor = 3
         assert progress().add() == 3
         rig.actor, rig.job = 4, 1
-        with error_cases.STATE_OF_OTHER_JOB.raises():
+        with durable_errors.STATE_OF_OTHER_JOB.raises():
             progress()
 
     def test_it_continues_after_a_deletion(self, store: kv.Client) -> None:
@@ -85,7 +85,7 @@ class TestASecondJob:
     def test_a_postponed_first_load_asks_and_ends_the_actor(self, rig: DurableRig) -> None:
         rig.reads.append(mock.Mock(side_effect=kv.errors.UnknownStore("no store yet")))
         late = progress()
-        with error_cases.STATE_OF_OTHER_JOB.raises():
+        with durable_errors.STATE_OF_OTHER_JOB.raises():
             late.add()
         assert rig.processes[-1].has_ended
 
@@ -94,7 +94,7 @@ class TestASecondJob:
         rig.reads.append(die)
         with pytest.raises(Exited):
             progress()
-        with error_cases.STATE_OF_OTHER_JOB.raises():
+        with durable_errors.STATE_OF_OTHER_JOB.raises():
             progress()
 
     @pytest.mark.usefixtures("as_on_ray")
@@ -157,7 +157,7 @@ def test_a_state_that_appears_during_the_start_is_not_inherited(rig: DurableRig)
         progress().add()
 
     rig.writes.append(after(other_job))
-    with error_cases.STATE_OF_OTHER_JOB.raises():
+    with durable_errors.STATE_OF_OTHER_JOB.raises():
         progress()
 
 
@@ -166,7 +166,7 @@ def test_a_state_of_release_1_is_another_jobs_except_for_its_own_actor(rig: Dura
     unreserved(store).put(MANIFEST, {name: value for name, value in store.get(MANIFEST).items() if name != "job"})
     store.set_quota(1)
     rig.actor = 2
-    with error_cases.STATE_OF_OTHER_JOB.raises():
+    with durable_errors.STATE_OF_OTHER_JOB.raises():
         progress()
     rig.actor = 1
     assert progress().done == 1

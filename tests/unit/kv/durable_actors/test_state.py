@@ -32,6 +32,7 @@ from raft_actors.kv.durable_actors.process.interface import LocalProcess
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
+from tests.support.kv import durable_errors
 from tests.support.kv.durable import on_a_loop, rays_subclass
 from tests.support.kv.waiters import LONG_S
 
@@ -763,7 +764,7 @@ def test_keys_come_from_arguments_or_the_class(kv_store: kv.Client) -> None:
         pass
 
     assert Shard(1)() == Shard(number=1)() != Shard(2)()
-    with error_cases.ACTOR_UNNAMED.raises():
+    with durable_errors.ACTOR_UNNAMED.raises():
         Shard(0)()
     Unnamed()
     assert [each.key for each in kv.list_durable(kv_store)] == ["Unnamed", "shard/1", "shard/2"]

@@ -30,6 +30,7 @@ from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.process import ray_objects, ray_process
 from raft_actors.kv.durable_actors.store import unreserved
 from tests.support import error_cases
+from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, PlayedProcess, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -302,7 +303,7 @@ def test_an_older_class_that_meets_the_state_only_at_a_call_ends_permanently(rig
     rig.reads.append(mock.Mock(side_effect=kv.errors.UnknownStore("no store yet")))
     older = First()
     for _ in range(2):
-        with error_cases.CLASS_OUTDATED.raises():
+        with durable_errors.CLASS_OUTDATED.raises():
             older.add("x")
         assert rig.processes[-1].has_ended
         kv.delete_durable(store, "it")
@@ -325,7 +326,7 @@ def test_an_older_class_that_was_about_to_start_is_rejected_too(rig: DurableRig)
     First()
     started = list[Any]()
     rig.writes.append(after(lambda: started.append(second())))
-    with error_cases.CLASS_OUTDATED.raises():
+    with durable_errors.CLASS_OUTDATED.raises():
         First().add("x")
     assert started[0].add("y") == 1
 

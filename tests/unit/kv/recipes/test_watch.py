@@ -25,7 +25,6 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.admin import inspection
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.protocol.requests import Requests
@@ -587,15 +586,6 @@ class TestPointInTimeRead:
     def store(self, servers: WatchedServers) -> Iterator[kv.Client]:
         with kv.Client("test", timeout_s=0.5, make_client=lambda: GroupClient("test", servers)) as given:
             yield given
-
-    @pytest.mark.parametrize("read", [kv.read_durable, lambda store, key: kv.admin.copy_durable(store, key, "copy")])
-    def test_a_read_of_a_durable_actor_raises_at_the_clients_timeout(
-        self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, read: Any
-    ) -> None:
-        monkeypatch.setattr(inspection, "read_manifest", lambda *_: Mock(attributes_subtree="0" * 12))
-        servers.silence(0, 1, 2)
-        with pytest.raises(kv.Timeout, match=r"did not answer a read within 0\.5 s"):
-            read(store, "actor")
 
     @pytest.mark.long
     def test_a_read_leaves_a_silent_server_within_its_timeout(self, servers: WatchedServers) -> None:
