@@ -45,6 +45,8 @@ LOG: Final = logging.getLogger("raft_actors.cluster")
 UPLOAD_LOG: Final = logging.getLogger("raft_actors.cluster.upload")
 
 OURS: Final = "raft_actors"
+RELEASE_PREFIX: Final = "raft-actors-files-"
+"""Begins the key of a release's files on Ray's head, and the name of their folder on a node (release.py)."""
 DEPENDENCIES: Final = {"cloudpickle": (3, 0), "msgpack": (1, 0, 5), "xxhash": (3, 2)}
 """The oldest usable version of each package that members import, unless every Ray has a usable version."""
 FOR_BUCKETS: Final = {"obstore": (0, 12, 1), "typing_extensions": ()}
@@ -118,7 +120,9 @@ def _missing_here(names: list[str], version: str) -> list[str]:
     """
 
     def is_usable(name: str) -> bool:
-        if importlib.util.find_spec(name) is None:
+        if (spec := importlib.util.find_spec(name)) is None:
+            return False
+        if RELEASE_PREFIX in (spec.origin or ""):  # an earlier task has added it to this worker alone
             return False
         if name == OURS:
             with suppress(ImportError):

@@ -27,7 +27,7 @@ from pathlib import Path
 import ray
 
 from raft_actors._version import __version__
-from raft_actors.cluster.packages import DEPENDENCIES, OURS, packages_of
+from raft_actors.cluster.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, packages_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection
 
@@ -47,7 +47,7 @@ def _upload(connection_name: str | None) -> str:
     digest = hashlib.sha256()
     for name, data in files.items():
         digest.update(f"{name} {len(data)} ".encode() + data)
-    key = f"raft-actors-files-{digest.hexdigest()[:32]}"
+    key = f"{RELEASE_PREFIX}{digest.hexdigest()[:32]}"
     if ray_internals.read_from_head(key) is None:
         buffer = io.BytesIO()
         with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:

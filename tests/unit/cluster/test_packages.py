@@ -141,6 +141,22 @@ class TestTheTaskOnANode:
         monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
         assert missing_here(["raft_actors", "xxhash"], "0.0.1") == ["raft_actors", "xxhash"]
 
+    def test_what_an_earlier_task_has_unpacked_for_its_worker_is_still_missing(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        head: dict[str, bytes] = {}
+        keys = SimpleNamespace(
+            read_from_head=head.get, write_to_head=head.__setitem__, head_reader=lambda key: lambda: head[key]
+        )
+        context = SimpleNamespace(get_temp_dir=lambda: tmp_path, get_session_name=lambda: "session")
+        (tmp_path / "sent.py").touch()
+        monkeypatch.setattr(release, "ray_internals", keys)
+        monkeypatch.setattr(release, "packages_of", lambda **_: [Package("sent", str(tmp_path / "sent.py"), None)])
+        monkeypatch.setattr("ray.get_runtime_context", lambda: context)
+        monkeypatch.syspath_prepend(release.unpacker(release._upload.__wrapped__(None))() / "sent")
+        assert importlib.util.find_spec("sent") is not None
+        assert missing_here(["sent", "xxhash"], __version__) == ["sent"]
+
 
 def test_the_packages_are_ours_its_pinned_dependencies_and_those_of_the_machines_classes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
