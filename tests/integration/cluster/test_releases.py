@@ -8,6 +8,7 @@ import sys
 import sysconfig
 import venv
 from pathlib import Path
+from typing import Any
 
 import pytest
 import ray
@@ -18,11 +19,11 @@ from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.network.actors import in_fragments
 from tests.support.cluster.bare_nodes import PREAMBLE, BareCluster, bare_cluster, reported
 from tests.support.cluster.world import PATIENCE_S
-from tests.support.repository.blocks import DOCS
+from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c", "2.1.0": "0d6d9bcd"}
+COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c", "2.1.0": "0d6d9bcd", "2.2.0": "135b44ad"}
 
 
 def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
@@ -262,6 +263,15 @@ for name in ("clocks", "forgotten"):
 """
 
 
+def assert_clocks_continued(found: dict[str, Any], old_release: str) -> None:
+    """Checks the report of `CLOCKS_AFTER`: no tick is lost or repeated, and an order from before is not paid again."""
+    assert found["was_rejected"]
+    for each in (found["clocks"], found["forgotten"]):
+        numbers, versions = zip(*each["ticks"], strict=True)
+        assert (numbers, set(versions)) == (tuple(range(len(numbers))), {old_release, __version__})
+        assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
+
+
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize("old_release", ["2.0.0", "2.1.0"])
 def test_the_manuals_steps_upgrade_running_entities_with_timers(
@@ -278,12 +288,45 @@ def test_the_manuals_steps_upgrade_running_entities_with_timers(
         hooks.write_text("")
         found = cluster.run(clocks + CLOCKS_AFTER)
         assert (old_release in hooks.read_text()) == (old_release != "2.0.0"), "the hook exists since 2.1"
-        assert found.pop("was_rejected")
-        for each in found.values():
-            numbers, versions = zip(*each["ticks"], strict=True)
-            assert (numbers, set(versions)) == (tuple(range(len(numbers))), {old_release, __version__})
-            assert (each["timers"], each["paid"]) == (["tick", "tomorrow"], [1, 2])
+        assert_clocks_continued(found, old_release)
         assert "No problems found." in shell(cluster, sys.executable, steps(5))
+
+
+TALLY_BEFORE = """
+tally = raft_actors.start("tally", Counter, members=1, start_timeout_s=None)
+report(totals=[tally.submit(amount, timeout_s=None).decode() for amount in (b"5", b"2")])
+"""
+TALLY_AFTER = """
+report(totals=[tally.query(b"", timeout_s=None).decode(), tally.submit(b"3", timeout_s=None).decode()])
+report(order=kv.connect("prod", timeout_s=None).get("orders/1", timeout_s=None))
+report(versions=[row.peer["version"] for name in ("prod", "tally") for row in member_rows(name, 60)])
+"""
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("old_release", ["2.2.0"])
+def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
+    tmp_path: Path, old_python: Path, old_release: str
+) -> None:
+    clocks = f"\nHOOKS = {str(tmp_path / 'hooks')!r}{CLOCKS}"
+    counter = "import raft_actors\n" + each_block(DOCS / "guide" / "state-machine.md", "python")[0]
+    (start_tally,) = re.findall(r"`(raft_actors\.start\(.*?\))`", UPGRADE_PAGE)
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", old_python)
+        connect = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {str(tmp_path / 'archive')!r}\n"
+        output = cluster.command(old_python, "-c", connect + counter + TALLY_BEFORE + clocks + CLOCKS_BEFORE)
+        assert reported(output) == {"totals": ["5", "7"]}
+
+        save_backup = steps(1).splitlines(keepends=True)[0]
+        for_tally = (save_backup + steps(2)).replace("prod", "tally")
+        assert shell(cluster, old_python, steps(1, 2) + for_tally).count("Its data was kept") == 2
+        assert "resumed" in shell(cluster, sys.executable, steps(4))
+        imports = "from raft_actors.cluster.caller.lifecycle import member_rows\n"
+        found = cluster.run(f"{imports}{counter}tally = {start_tally}{TALLY_AFTER}")
+        assert found == {"totals": ["7", "10"], "order": 1, "versions": [__version__, __version__]}
+        assert_clocks_continued(cluster.run(clocks + CLOCKS_AFTER), old_release)
+        output = shell(cluster, sys.executable, steps(5) + "raft-kv --name tally doctor")
+        assert (output.count("No problems found."), "1" in output.splitlines()) == (2, True), output
 
 
 ONE_TURN = """
