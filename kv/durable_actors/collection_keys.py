@@ -34,8 +34,8 @@ from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, damaged
 PLANS: Final = ".durable/collections/"
 STATUSES: Final = ".durable/hosts/"
 
-PROTOCOL: Final = 2
-"""Hosts and callers understand each other only if they have the same number. Release 2.0 has 0, and 2.1 has 1."""
+PROTOCOL: Final = 3
+"""Hosts and callers work together only if they have the same number. Release 2.0 has 0, and each later one adds 1."""
 
 MethodKind: TypeAlias = Literal["call", "stream", "resumable"]
 """A generator is a "stream". Any other method is "resumable" if it has `kv.resumable`, and otherwise a "call"."""
