@@ -65,7 +65,7 @@ def page_of(path: str, value: object) -> str:
         return "simulation"
     if ".kv.recipes." in getattr(value, "__module__", ""):
         return "recipes"
-    if ".kv.durable_actors." in getattr(value, "__module__", ""):
+    if ".kv.durable_actors." in getattr(value, "__module__", "") and ".survival." not in value.__module__:
         return "durable-actors"
     return PAGE_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
 

@@ -28,7 +28,7 @@ from ray.util import ActorPool, metrics, placement_group, placement_group_table,
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.process import advice, ray_objects
+from raft_actors.kv.durable_actors.process import actor_internals, advice, ray_objects
 from raft_actors.kv.durable_actors.state.objects import ray_handles
 from raft_actors.kv.durable_actors.stored_names import load_handle
 from raft_actors.network import ray_internals
@@ -451,7 +451,7 @@ def test_a_restart_replaces_the_placement_groups_of_init_and_keeps_a_methods(sto
 
     def remove_all() -> None:
         for key in alive().keys() - earlier:
-            remove_placement_group(ray_internals.placement_group_with(key))
+            remove_placement_group(actor_internals.placement_group_with(key))
 
     do(actor, lambda self: setattr(self, "group", self.later))  # saved by its id, as release 1.1.0 saved every group
     ray.kill(actor)

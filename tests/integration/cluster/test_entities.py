@@ -30,6 +30,7 @@ from raft_actors.kv.durable_actors.collection_keys import PLANS, HostId, HostSta
 from raft_actors.kv.durable_actors.entities.caller.handles import route_to
 from raft_actors.kv.durable_actors.entities.caller.ray_route import NAMESPACE, host_name
 from raft_actors.kv.durable_actors.layout import MESSAGES
+from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.kv.durable_actors.scheduling.pool import EAGER_THREADS
 from raft_actors.network import ray_internals
 from tests.support.cluster.programs import joining_environment
@@ -475,7 +476,7 @@ def test_a_deployment_gets_the_resources_that_a_relocation_holds(name: str) -> N
     other = ray.remote(num_cpus=0.5)(type("Other", (), {})).remote()
     get(other.__ray_ready__.remote())
     journals = kv.entities(journal_class(), name, **options | {"start_timeout_s": None})
-    get(ray_internals.call_function(host_of(journals), drain_own_node))
+    get(actor_internals.call_function(host_of(journals), drain_own_node))
     eventually(lambda: host_count(name) == 4 and "CPU" not in ray.available_resources())
     kv.entities(journal_class(version=2), name, hosts=1, replace=True, **options)
     assert get(journals["ann"].version.remote()) == 2

@@ -27,7 +27,7 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv import cpython
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.scheduling.arguments import copy_arguments
 from raft_actors.kv.durable_actors.state.changes import entries
 from raft_actors.kv.durable_actors.state.objects.kinds import is_constant
