@@ -4,20 +4,17 @@ proposals.py asks `has_space` before it proposes an entry. A *round* is the time
 Each round costs the members milliseconds of CPU time, whatever its size. So if the CPU is the bottleneck, small batches
 should wait and share the next entry. If a slow network or disk is the bottleneck, rounds should overlap.
 
-I/O latency delays every round alike, while a busy CPU delays some rounds much more than others. So the fastest recent
-round estimates the I/O wait, and the median minus the fastest estimates the CPU work. The number of entries in flight
-is about the wait divided by the work, and is called the *depth*. For example, with a fastest round of 40 ms and a
-median of 50 ms, the depth is 40 / 10 = 4. With 3 ms and 20 ms, it is the minimum of 1.
+The recent rounds show which of the two it is (`RecentTimes`), and so decide the *depth*: how many entries may be in
+flight.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final, NamedTuple
 
 from raft_actors.core.types import WriteClass
+from raft_actors.network.slots import RecentTimes
 
-ROUNDS_REMEMBERED: Final = 64
 WORK_MS_MIN: Final = 5
 """The CPU work of one round on idle members, in milliseconds."""
 LATE_MS: Final = 200
@@ -45,7 +42,7 @@ class Pipeline:
         """The proposals in flight, by number."""
         self._applied: list[_Round] = []
         """Rounds that have ended since the last `measure`."""
-        self._took_ms: deque[int] = deque(maxlen=ROUNDS_REMEMBERED)
+        self._times = RecentTimes()
 
     def has_space(self, write_class: WriteClass, command_count: int, size_bytes: int, now_ms: int) -> bool:
         """Whether another proposal of this write class may be sent now, given the amount of queued work."""
@@ -68,9 +65,7 @@ class Pipeline:
     def measure(self, now_ms: int) -> None:
         """Take `now_ms` as the end of the rounds that have just ended, and adapt the depth."""
         if self._applied:
-            self._took_ms.extend(now_ms - each.began_ms for each in self._applied)
+            for each in self._applied:
+                self._times.add(now_ms - each.began_ms, now_ms)
             self._applied.clear()
-            took_ms = sorted(self._took_ms)
-            wait_ms = took_ms[0]
-            work_ms = max(WORK_MS_MIN, took_ms[len(took_ms) // 2] - wait_ms)
-            self._depth = max(1, min(self._depth_max, wait_ms // work_ms))
+            self._depth = max(1, min(self._depth_max, self._times.depth(WORK_MS_MIN)))

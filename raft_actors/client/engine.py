@@ -21,22 +21,15 @@ else to send, it sends an empty batch for this purpose: the barrier write.
 The sender thread's loop calls `begin` for new operations, `answered` for answers, `tick` for the time, then
 `next_calls`, and `take_ended` for the outcomes.
 
-A call is *open* until it is answered or fails. Meanwhile it passes three times (`ServerCall`). For example, with the
-default limits and a group that usually answers in 5 ms:
-
-    after about   the call is   and so
-    10 ms         late          the next batch no longer waits for the call's answer
-    400 ms        silent        the call has timed out: the engine looks for the leader again, and retries the batch
-    2,400 ms      overdue       once all calls to the server are overdue, one more may probe it (network/slots.py)
-
-If a later call to the same server succeeds, the call is *overtaken*, and casts no suspicion on the server. It is then
-presumed lost as soon as it is unusually slow: it frees its slot, and the engine retries the batch (`_overtake`).
+A call is *open* until it is answered or fails. "Flow control" in docs/internals/design/client.md explains how many
+calls may be open, when the engine stops waiting for one, and when it repeats one.
 """
 
 from __future__ import annotations
 
 import heapq
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
@@ -57,7 +50,7 @@ from raft_actors.client.operation import (
     ServerCall,
 )
 from raft_actors.client.pending_operations import PendingOperations
-from raft_actors.client.route import Route, TimeoutEstimator
+from raft_actors.client.route import DISTANT_CALLS, WORK_MS, Route, ServerPace, TimeoutEstimator
 from raft_actors.core.types import MemberId, Term
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import (
@@ -130,6 +123,7 @@ class ClientEngine:
         self.generations = Generations()
         self._route = Route(limits, rng)
         self._timeouts = TimeoutEstimator(limits)
+        self._paces: defaultdict[MemberId, ServerPace] = defaultdict(partial(ServerPace, limits))
         self._pending = {kind: PendingOperations(kind, limits, rng) for kind in OperationKind}
         """The send queue of each kind of operation."""
         self._operations: dict[int, Operation] = {}
@@ -220,19 +214,28 @@ class ClientEngine:
             self._stop_waiting_if_due(call, now_ms)
 
     def _awaited_until_ms(self, call: ServerCall) -> int | None:
-        """Returns when the call times out or, if it is overtaken, is presumed lost. None: that has happened."""
+        """Returns when the call times out or is presumed lost. None: that has happened."""
         if call.is_overtaken:
-            return call.lost_from_ms if call.number in self._pending[call.kind].slots[call.member_id].calls else None
-        return None if call.silent else call.patient_until_ms
+            holds_slot = call.number in self._pending[call.kind].slots[call.member_id].calls
+            until_ms = call.lost_from_ms if holds_slot else None
+        else:
+            until_ms = None if call.silent else call.patient_until_ms
+        pace = self._paces[call.member_id]
+        if until_ms is not None and pace.is_lossy and call.allows_quick_repeat:
+            return min(until_ms, pace.repeat_from_ms(call) or until_ms)
+        return until_ms
 
     def _stop_waiting_if_due(self, call: ServerCall, now_ms: int) -> None:
-        """Retry the call's batch if the time has come. Blames the network if the call is overtaken, else the server."""
+        """Retry the call's batch if the time has come. Only a timeout is blamed on the server."""
         until_ms = self._awaited_until_ms(call)
         if until_ms is None or now_ms < until_ms:
             return
         call.silent = True
         if call.is_overtaken:
             self._pending[call.kind].slots[call.member_id].presume_lost(call.number)
+        elif until_ms < call.patient_until_ms:  # a quick repeat
+            self._pending[call.kind].slots[call.member_id].presume_lost(call.number)
+            self._paces[call.member_id].repeated()
         else:
             self._timeouts.ran_out()
             self._route.silent(call.member_id, now_ms)
@@ -289,7 +292,7 @@ class ClientEngine:
     # -- direct attempts ------------------------------------------------------------------------------------------
 
     def open_fast_path(self, now_ms: int) -> FastPath | None:
-        """Returns a fast path if the engine is idle and the group answers quickly, and otherwise None.
+        """Returns a fast path if the engine is idle and the group answers quickly and reliably, and otherwise None.
 
         After this returns a fast path, `recall` must be the next method that is called on the engine.
         """
@@ -297,6 +300,10 @@ class ClientEngine:
         if self._operations or session.unfinished_count or session.owes_barrier_write:
             return None
         if not self._timeouts.is_quick or self._timeouts.ms > self._limits.attempt_ms:
+            return None
+        pace = None if route.leader is None else self._paces[route.leader]
+        # Only the engine can repeat a call, or outwait a busy server, and still accept the first answer.
+        if pace is not None and (pace.is_lossy or pace.is_busy):
             return None
         if any(now_ms < max(each.backoff.until_ms, each.expected_until_ms) for each in self._pending.values()):
             return None
@@ -440,7 +447,7 @@ class ClientEngine:
         - A call with 100 operations is in flight. The batch waits until 100 are queued, or that call ends or is late.
         - 100 operations were just answered. The batch waits briefly for 100 more from their callers.
 
-        Both waits stop once `GATHERED_MAX` operations are queued.
+        Both waits stop once `GATHERED_MAX` operations are queued, and are shorter for writes to a distant group.
         """
         # How many operations a batch may have. Commands are limited by the free part of the session's window.
         capacity = self._limits.batch_count_max
@@ -494,6 +501,9 @@ class ClientEngine:
             listen_ms = max(1, min(listen_ms, batch.last_deadline_ms - now_ms))
             if kind.is_command:
                 self._number_attempt(batch, now_ms)
+        pace, expected_ms = self._paces[member_id], self._timeouts.expected_ms
+        is_distant = pace.is_distant and kind is OperationKind.COMMAND
+        gather_ms = self._timeouts.usual_ms // DISTANT_CALLS if is_distant else expected_ms
         call = ServerCall(
             number=next(self._numbers),
             kind=kind,
@@ -501,9 +511,10 @@ class ClientEngine:
             batch=batch,
             data=outcomes.encode_call(kind, batch, listen_ms),
             began_ms=now_ms,
-            late_from_ms=now_ms + self._timeouts.expected_ms + 1,
-            patient_until_ms=now_ms + self._timeouts.ms,
-            overdue_at_ms=now_ms + listen_ms + self._limits.attempt_ms,
+            late_from_ms=now_ms + expected_ms + 1,
+            gather_until_ms=now_ms + gather_ms + 1,
+            patient_until_ms=now_ms + max(self._timeouts.ms, pace.patience_ms),
+            overdue_at_ms=now_ms + max(listen_ms + self._limits.attempt_ms, pace.patience_ms),
         )
         if batch is not None:
             batch.attempts += 1
@@ -568,12 +579,16 @@ class ClientEngine:
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
         if answer is None:
             self._route.silent(call.member_id, now_ms)
+            if call.is_direct and now_ms >= call.began_ms + self._limits.attempt_ms:  # no later call can overtake it
+                self._paces[call.member_id].miss(call)
         else:
             self._route.spoke(call.member_id)
+            if call.is_missing:
+                self._paces[call.member_id].found(call)
             if call.kind is OperationKind.FLUSH:  # a flush's duration measures the bucket, not the group
                 self._uploading = answer if isinstance(answer, Uploading) else None
             elif not isinstance(answer, Unknown):
-                self._timeouts.answered(now_ms - call.began_ms, in_time=not call.silent)
+                self._measure(call, now_ms, is_success=isinstance(answer, Done | QueryDone))
         if batch is None:
             self._contact_answered(call, answer, now_ms)
         elif isinstance(answer, Done | QueryDone):
@@ -586,6 +601,20 @@ class ClientEngine:
             for earlier in [each for each in self._calls.values() if each.number < call.number]:
                 self._overtake(earlier, call, now_ms)
 
+    def _measure(self, call: ServerCall, now_ms: int, *, is_success: bool) -> None:
+        """Adapt to this call's response time. A slow answer also extends the server's other open calls."""
+        self._timeouts.answered(now_ms - call.began_ms, in_time=not call.silent)
+        pace = self._paces[call.member_id]
+        pace.answered(call, now_ms, is_success=is_success)
+        if pace.is_busy:
+            for other in self._calls.values():
+                if other.member_id == call.member_id:
+                    other.patient_until_ms = max(other.patient_until_ms, other.began_ms + pace.patience_ms)
+                    other.overdue_at_ms = max(other.overdue_at_ms, other.began_ms + pace.patience_ms)
+        if call.kind is OperationKind.COMMAND:
+            slots = self._pending[call.kind].slots[call.member_id]
+            slots.open_max = max(self._limits.calls_in_flight_max, DISTANT_CALLS if pace.is_distant else 0)
+
     def _overtake(self, call: ServerCall, later: ServerCall, now_ms: int) -> None:
         """Decide when an open call is presumed lost, given that `later` has succeeded."""
         if call.member_id != later.member_id:
@@ -593,6 +622,7 @@ class ClientEngine:
         lost_from_ms = self._pending[call.kind].slots[call.member_id].lost_from_ms(call, len(call.data))
         if call.kind is later.kind:
             call.lost_from_ms = lost_from_ms
+            self._paces[call.member_id].miss(call)
         elif not call.is_overtaken and later.kind is not OperationKind.STALE:  # a deposed leader answers stale reads
             # A read may pass a write that only waits for a disk, so the call must also time out.
             call.lost_from_ms = max(lost_from_ms, call.patient_until_ms)
@@ -656,7 +686,10 @@ class ClientEngine:
         self, call: ServerCall, batch: PendingBatch, answer: Done | QueryDone, results: Sequence[Result], now_ms: int
     ) -> None:
         self._pending[call.kind].backoff.reset()
-        self._pending[call.kind].expect(len(results), now_ms + self._timeouts.usual_ms // RETURN_SHARE)
+        return_ms = self._timeouts.usual_ms // RETURN_SHARE
+        if call.kind is OperationKind.COMMAND and self._paces[call.member_id].is_distant:
+            return_ms = min(return_ms, max(WORK_MS, len(results)))  # distance does not slow the callers down
+        self._pending[call.kind].expect(len(results), now_ms + return_ms)
         if call.kind is not OperationKind.STALE:
             self._route.leads(call.member_id)
             self._pending[OperationKind.CONTACT].backoff.reset()

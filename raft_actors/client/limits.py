@@ -40,11 +40,12 @@ class ClientLimits:
     call_ms: int = 2_000
     """How long a server may take to answer a call. Meanwhile the call occupies one of the few in-flight slots."""
     calls_in_flight_max: int = 2
-    """Maximum number of calls of one kind in flight to one server. While a call is in flight, the next call starts when
-    it has as many operations as the previous call, or when the previous call's answer is late."""
-    calls_overdue_max: int = 32
+    """Maximum number of calls of one kind in flight to one server. A distant group may get three calls with writes
+    (route.py)."""
+    calls_overdue_max: int = 128
     """Maximum number of open calls including those presumed lost, and probes, which are sent while all calls to a
-    server are overdue. This limits the memory that calls to a frozen server can use."""
+    server are overdue. This limits the memory that calls to a frozen server can use. It must allow for the calls that a
+    bad network loses in a few seconds, because each of them stays open for that long."""
     probe_ms: int = 1_000
     """Time between two probes of a server whose calls are all overdue."""
     batch_count_max: int = 1_024

@@ -400,7 +400,9 @@ class ServerCall:
     data: bytes
     began_ms: int
     late_from_ms: int
-    """When this call becomes slower than nearly all others. From then on the next batch does not wait for it."""
+    """When this call becomes slower than nearly all others."""
+    gather_until_ms: int
+    """Until this time, the next batch waits for this call's answer, or for as many operations as this call has."""
     patient_until_ms: int
     """When this call times out and is marked `silent`. A later answer is still accepted."""
     overdue_at_ms: int
@@ -409,6 +411,8 @@ class ServerCall:
     """Whether `patient_until_ms` has passed without an answer, or the call is presumed lost."""
     lost_from_ms: int | None = None
     """When this call is presumed lost; None until it is overtaken. This time then replaces `patient_until_ms`."""
+    is_missing: bool = False
+    """Whether the call has been taken as a sign of loss (`ServerPace.miss`)."""
     is_direct: bool = False
     """Whether the caller makes this call on the fast path (direct.py). Such a call never gets a late answer."""
 
@@ -416,6 +420,13 @@ class ServerCall:
     def is_overtaken(self) -> bool:
         """Whether a later call to the same server has succeeded."""
         return self.lost_from_ms is not None
+
+    @property
+    def allows_quick_repeat(self) -> bool:
+        """Whether a repeat before the timeout is harmless. It is not for the first batches of a session: a batch that
+        the group rejects as expired can move to a new session only after a single attempt."""
+        session = None if self.batch is None else self.batch.session
+        return not self.is_direct and (session is None or session.is_open)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

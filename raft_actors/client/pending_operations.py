@@ -101,9 +101,9 @@ class PendingOperations:
         return bool(self.waiting or self.again)
 
     def last_count(self, member_id: MemberId, now_ms: int) -> int:
-        """Counts the operations in this server's newest open call; 0 if there is none, or its answer is late."""
+        """Counts the operations in this server's newest open call; 0 if no batch waits for that call."""
         last = next(reversed(self.slots[member_id].calls.values()), None)
-        return len(last.batch.operations) if last and last.batch and now_ms < last.late_from_ms else 0
+        return len(last.batch.operations) if last and last.batch and now_ms < last.gather_until_ms else 0
 
     def openings_ms(self) -> Iterator[int]:
         """Yields the times at which another call may begin even if no answer arrives."""
@@ -114,7 +114,7 @@ class PendingOperations:
             if not slots.calls:
                 continue
             if not slots.is_full:
-                yield next(reversed(slots.calls.values())).late_from_ms
+                yield next(reversed(slots.calls.values())).gather_until_ms
             elif (probe_ms := slots.next_probe_ms) is not None:
                 yield probe_ms
 

@@ -1,26 +1,41 @@
-"""Chooses the server that a client calls, and the timeout after which the client also asks other servers.
+"""Chooses the server that a client calls, and adapts the client's timeouts, repeats and calls in flight to the servers.
 
 A client calls the server that has proved to be the leader. Stale reads go to all servers in round-robin order. A server
 that is not the leader answers with a hint, but a hint only shows that a member was the leader some time ago: during an
 election, the followers keep naming the dead leader. An operation that is sent to a dead leader can end with an unknown
 outcome, so the client does not follow hints. It asks all members at once instead.
 
-A fixed timeout would bring down a busy group. Once answers take longer than the timeout, every operation is sent to all
-servers, which multiplies their work and delays answers further, until nothing gets done. So the timeout adapts, as
-TCP's does (RFC 6298). It is the mean response time plus four deviations, at least twice the mean, and is doubled while
-no answer arrives in time. Late answers are included in the mean, because they show that the group is slow. Missing
-answers are not included, so a crashed leader is still suspected quickly.
+"Flow control" in docs/internals/design/client.md explains the rules of `TimeoutEstimator` and `ServerPace`.
 """
 
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.core.types import MemberId
-from raft_actors.network.slots import ResponseTimes
+from raft_actors.network.slots import BYTES_PER_MS, RECENT_COUNT_MIN, RecentTimes, ResponseTimes
+
+PATIENCE_MS_MAX: Final = 30_000
+"""The longest timeout that a slow answer can cause."""
+LOSS_REMEMBERED: Final = 256
+"""A lost call allows quick repeats until the server has given this many further answers."""
+REPEATS_MAX: Final = 2
+"""Quick repeats without an answer between them. More would swamp a server that has just become overloaded."""
+HEAVY_LOSS_COUNT: Final = LOSS_REMEMBERED // 3
+HEAVY_LOSS_REPEATS_MAX: Final = 5
+"""With this many missing calls, over a quarter of all, a run of losses is likelier than overload."""
+REPEAT_MARGIN_MS: Final = 5
+"""Added to the wait before a quick repeat, because a thread switch can double a response time of a millisecond."""
+WORK_MS: Final = 10
+"""The CPU work of a call and of its callers, on idle machines."""
+DISTANT_CALLS: Final = 3
+"""Calls with writes in flight to a distant group: as many as a leader has appends in flight by default. A further
+call would only wait there."""
 
 
 class UnreachableLeader(NamedTuple):
@@ -121,12 +136,12 @@ class Route:
         self.does_not_lead(member_id)
 
 
-# -- timeouts ---------------------------------------------------------------------------------------------------------
+# -- flow control -----------------------------------------------------------------------------------------------------
 
 
 class TimeoutEstimator:
-    """Estimates the timeout from response times. The engine leaves out flushes and `Unknown` answers, whose times say
-    how long the server has waited for something else."""
+    """Estimates the timeout from the response times of all servers, as TCP does (RFC 6298). The engine leaves out
+    flushes and `Unknown` answers, whose times say how long the server has waited for something else."""
 
     def __init__(self, limits: ClientLimits) -> None:
         self._attempt_ms = limits.attempt_ms
@@ -166,3 +181,73 @@ class TimeoutEstimator:
     def ran_out(self) -> None:
         """Record that a call has timed out."""
         self._silent_count += 1
+
+
+class ServerPace:
+    """What one server's answers show: whether it is busy, whether its calls get lost, and whether it is distant."""
+
+    def __init__(self, limits: ClientLimits) -> None:
+        self._attempt_ms = limits.attempt_ms
+        self.patience_ms = 0
+        """The least timeout of a call: twice the time that the latest answer took."""
+        self.is_distant = False
+        """Whether writes are steadily slow, but not as slow as a timeout."""
+        self._missing: dict[int, int] = {}
+        """By number, the calls that seem lost, each with the `_answer_count` at which it is forgotten."""
+        self._answer_count = 0
+        self._repeat_count = 0
+        """Quick repeats since the latest answer."""
+        self._times: defaultdict[OperationKind, RecentTimes] = defaultdict(RecentTimes)
+        """The response times of successful calls."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the latest answer was so slow that it has extended the timeout."""
+        return self.patience_ms > self._attempt_ms
+
+    @property
+    def is_lossy(self) -> bool:
+        """Whether a recent call is missing."""
+        return bool(self._missing)
+
+    def answered(self, call: ServerCall, now_ms: int, *, is_success: bool) -> None:
+        """Record the call's response time."""
+        took_ms = now_ms - call.began_ms
+        self.patience_ms = min(2 * took_ms, PATIENCE_MS_MAX)
+        self._answer_count += 1
+        self._repeat_count = 0
+        if is_success:
+            times = self._times[call.kind]
+            times.add(took_ms, now_ms)
+            if call.kind is OperationKind.COMMAND:
+                is_slow = DISTANT_CALLS * WORK_MS <= took_ms < self._attempt_ms
+                self.is_distant = is_slow and len(times) >= RECENT_COUNT_MIN and times.depth(WORK_MS) >= DISTANT_CALLS
+        if self._missing:
+            self._missing = {number: until for number, until in self._missing.items() if until > self._answer_count}
+
+    def miss(self, call: ServerCall) -> None:
+        """Record that the call seems lost."""
+        if not call.is_missing:
+            call.is_missing = True
+            self._missing[call.number] = self._answer_count + LOSS_REMEMBERED
+
+    def found(self, call: ServerCall) -> None:
+        """Record that a missing call was answered, and so was only slow."""
+        self._missing.pop(call.number, None)
+
+    def repeat_from_ms(self, call: ServerCall) -> int | None:
+        """Returns when an unanswered call may get a quick repeat; None: not for now.
+
+        The wait follows the median. The members lose calls too, and the few answers that this delays would dominate a
+        mean and a deviation.
+        """
+        times = self._times[call.kind]
+        repeats_max = HEAVY_LOSS_REPEATS_MAX if len(self._missing) > HEAVY_LOSS_COUNT else REPEATS_MAX
+        if not times or self._repeat_count >= repeats_max or self.is_busy:
+            return None
+        wait_ms = (2 * times.median_ms + REPEAT_MARGIN_MS) << self._repeat_count
+        return call.began_ms + wait_ms + len(call.data) // BYTES_PER_MS
+
+    def repeated(self) -> None:
+        """Record a quick repeat."""
+        self._repeat_count += 1

@@ -14,6 +14,7 @@ so it counts as open until it ends.
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final, Generic, Protocol, TypeVar
 
 MEAN_SHARE: Final = 8
@@ -22,6 +23,9 @@ DEVIATION_SHARE: Final = 4
 BYTES_PER_MS: Final = 10_000
 """A call gets a millisecond more for each this many bytes before it is presumed lost. Otherwise a large call among
 small ones would be repeated again and again."""
+RECENT_MS: Final = 1_000
+RECENT_COUNT_MIN: Final = 8
+RECENT_COUNT_MAX: Final = 64
 
 
 class ResponseTimes:
@@ -46,6 +50,40 @@ class ResponseTimes:
             self.mean_ms += (took_ms - self.mean_ms) / MEAN_SHARE
 
 
+class RecentTimes:
+    """The durations that ended in the last second: at least the latest 8, and at most the latest 64.
+
+    Distance or a slow disk delays every call alike, while a busy CPU delays some calls much more than others. So the
+    fastest duration estimates the wait for I/O, and the median minus the fastest estimates the work of the CPU.
+    """
+
+    def __init__(self) -> None:
+        self._ended_ms: deque[int] = deque(maxlen=RECENT_COUNT_MAX)
+        self._took_ms: deque[int] = deque(maxlen=RECENT_COUNT_MAX)
+
+    def __len__(self) -> int:
+        return len(self._took_ms)
+
+    def add(self, took_ms: int, now_ms: int) -> None:
+        self._ended_ms.append(now_ms)
+        self._took_ms.append(took_ms)
+        while self._ended_ms[0] < now_ms - RECENT_MS and len(self._took_ms) > RECENT_COUNT_MIN:
+            self._ended_ms.popleft()
+            self._took_ms.popleft()
+
+    @property
+    def median_ms(self) -> int:
+        return sorted(self._took_ms)[len(self._took_ms) // 2]
+
+    def depth(self, work_ms_min: int) -> int:
+        """Returns how many calls can usefully overlap: the wait divided by the work.
+
+        For example, a fastest duration of 40 ms and a median of 50 ms give 40 / 10 = 4. With 3 ms and 20 ms, it is 0.
+        """
+        wait_ms = min(self._took_ms)
+        return wait_ms // max(work_ms_min, self.median_ms - wait_ms)
+
+
 class _Timed(Protocol):
     began_ms: int
     overdue_at_ms: int
@@ -60,7 +98,7 @@ class Slots(Generic[C]):
     def __init__(self, *, open_max: int, pending_max: int, probe_ms: int) -> None:
         """Up to `open_max` calls may hold a slot. Beyond that only probes begin, `probe_ms` apart. No call begins while
         `pending_max` calls are open."""
-        self._open_max = open_max
+        self.open_max = open_max
         self._pending_max = pending_max
         self._probe_ms = probe_ms
         self._probe_at_ms = 0
@@ -74,7 +112,7 @@ class Slots(Generic[C]):
     @property
     def is_full(self) -> bool:
         """Whether a further call would be a probe, or one open call too many."""
-        return len(self.calls) >= self._open_max or len(self._open) >= self._pending_max
+        return len(self.calls) >= self.open_max or len(self._open) >= self._pending_max
 
     @property
     def next_probe_ms(self) -> int | None:

@@ -188,6 +188,7 @@ class Rig:
             for call in calls:
                 self.calls.append(call)
                 self.carry(call, self.effect(call))
+            self.engine.tick(self.now_ms)  # as the sender thread does after every answer
         for ended in self.engine.take_ended():
             for operation, result in ended.results.items():
                 number = operation.waiter

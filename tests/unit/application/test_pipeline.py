@@ -11,9 +11,10 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, LATE_MS, ROUNDS_REMEMBERED
+from raft_actors.application.pipeline import LARGE_BYTES, LARGE_COMMANDS, LATE_MS
 from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import WriteClass
+from raft_actors.network.slots import RECENT_MS
 from raft_actors.protocol.application_messages import Overloaded
 from tests.support.application.builders import apply, attached_host, attempt, entry_of, sequences_in, submit
 
@@ -65,7 +66,7 @@ def test_sixteen_clients_need_two_rounds() -> None:
         pytest.param([10], 2, id="5 ms each way"),
         pytest.param([SLOW_MS, 10 * SLOW_MS, SLOW_MS], 4, id="a slow link and a stall"),
         pytest.param([SLOW_MS, SLOW_MS // 2, SLOW_MS], 1, id="a busy CPU"),
-        pytest.param([FAST_MS, *[SLOW_MS] * ROUNDS_REMEMBERED], 4, id="a link that became slow"),
+        pytest.param([FAST_MS, *[SLOW_MS] * (RECENT_MS // SLOW_MS + 1)], 4, id="a link that became slow a second ago"),
     ],
 )
 def test_rounds_overlap_only_if_they_are_steadily_slow(rounds_ms: list[int], depth: int) -> None:

@@ -453,7 +453,7 @@ class TestAttemptTimeouts:
 
     @pytest.mark.long
     def test_a_server_that_answers_nothing_is_asked_once_a_second_and_no_more_than_32_calls_wait_there(self) -> None:
-        rig = Rig().connected()
+        rig = Rig(limits=ClientLimits(calls_overdue_max=32)).connected()
         rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
         rig.group.elect(None)
         for _ in range(200):
@@ -572,7 +572,7 @@ class TestOvertakenCalls:
     def test_lost_calls_free_their_slots_until_too_many_are_open(self) -> None:
         rig, _ = self.with_a_held_write()
         rig.effect = lambda call: "hold" if call.batch is rig.held[0].batch else "deliver"
-        for _ in range(100):
+        for _ in range(2 * rig.limits.calls_overdue_max):
             rig.submit()
             rig.pass_time(10)
         assert len(rig.held) == rig.limits.calls_overdue_max

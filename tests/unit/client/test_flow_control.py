@@ -1,0 +1,172 @@
+"""The client adapts to a server that is busy, to a network that loses calls, and to a group that is far away."""
+
+from __future__ import annotations
+
+import pytest
+
+from raft_actors.client.operation import OperationKind
+from raft_actors.client.route import DISTANT_CALLS, HEAVY_LOSS_COUNT, LOSS_REMEMBERED, REPEATS_MAX
+from tests.support.client.world import Rig, applied, attempt_at, submits
+
+SOON_MS = 100
+"""Well before a timeout."""
+
+
+def answer_after(rig: Rig, *took_ms: int) -> Rig:
+    """Makes one write for each response time. The network then holds all further calls."""
+    rig.effect = lambda _: "hold"
+    for each_ms in took_ms:
+        rig.submit(timeout_ms=60_000)
+        rig.pump()
+        rig.now_ms += each_ms
+        rig.deliver_held()
+    rig.calls.clear()
+    return rig
+
+
+def after_an_overtaken_write(*, is_lost: bool = True) -> Rig:
+    rig = answer_after(Rig().connected(), *[5] * 8)
+    for _ in range(2):
+        rig.submit()
+        rig.pump()
+    earlier = rig.held.pop(0)
+    rig.now_ms += 5
+    rig.deliver_held()
+    rig.carry(earlier, "fail" if is_lost else "deliver")
+    rig.pump()
+    return answer_after(rig, 5)
+
+
+class TestBusyServer:
+    def test_a_call_may_take_twice_as_long_as_the_latest_answer(self) -> None:
+        """A lookup or a probe would join the same queue, and double the server's work."""
+        rig = answer_after(Rig().connected(), 4_500)
+        number = rig.submit(timeout_ms=60_000)
+        rig.pass_time(100)
+        rig.submit(timeout_ms=60_000)
+        rig.pass_time(4_000)
+        rig.submit(timeout_ms=60_000)
+        rig.pass_time(4_899)
+        assert [call.kind for call in rig.calls] == [OperationKind.COMMAND] * 2
+        rig.group.elect(1)
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(6_000)
+        assert rig.report(number).server == 1
+
+    def test_a_slow_answer_extends_the_calls_that_are_open(self) -> None:
+        rig = answer_after(Rig().connected())
+        for _ in range(2):
+            rig.submit()
+            rig.pass_time(175)
+        rig.carry(rig.held.pop(0), "deliver")
+        rig.pass_time(500)
+        assert rig.calls == submits(rig)
+
+    def test_the_quick_answers_of_followers_do_not_shorten_the_leaders_timeout(self) -> None:
+        rig = answer_after(Rig().connected(), 1_000)
+        rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
+        for _ in range(60):
+            rig.stale()
+            rig.pump()
+        assert rig.engine._timeouts.ms == rig.limits.attempt_ms
+        rig.submit()
+        rig.pass_time(1_999)
+        assert OperationKind.CONTACT not in [call.kind for call in rig.calls]
+
+
+class TestQuickRepeats:
+    def test_after_a_loss_a_lone_write_is_repeated_soon_and_applied_once(self) -> None:
+        rig = after_an_overtaken_write()
+        number = rig.submit(b"once")
+        rig.pass_time(SOON_MS)
+        attempts = [attempt_at(call) for call in rig.calls]
+        assert attempts == [(each, attempts[0][1]) for each in range(1, REPEATS_MAX + 2)]
+        rig.deliver_held()
+        assert isinstance(rig.result(number), bytes)
+        assert applied(rig).count(b"once") == 1
+
+    def test_a_server_that_stays_silent_gets_no_further_repeats_and_is_replaced(self) -> None:
+        rig = after_an_overtaken_write()
+        number = rig.submit()
+        rig.pass_time(rig.limits.attempt_ms)
+        assert len(rig.calls) == 1 + REPEATS_MAX
+        rig.group.elect(1)
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(SOON_MS)
+        assert rig.report(number).server == 1
+
+    def test_heavy_loss_allows_more_repeats(self) -> None:
+        rig = after_an_overtaken_write()
+        for _ in range(HEAVY_LOSS_COUNT):
+            rig.submit()
+            rig.pass_time(20)
+            rig.held.pop(0)
+            rig.deliver_held()
+        rig.calls.clear()
+        rig.submit()
+        rig.pass_time(rig.limits.attempt_ms)
+        assert len(submits(rig)) > 2 + REPEATS_MAX
+
+    def test_a_rejected_repeat_does_not_make_the_first_attempt_definite(self) -> None:
+        rig = after_an_overtaken_write()
+        effects = iter(["mute"])
+        rig.effect = lambda _: next(effects, "deliver")
+        number = rig.submit(b"applied", timeout_ms=SOON_MS)
+        rig.pump()
+        rig.group.elect(None)
+        rig.pass_time(SOON_MS)
+        assert (rig.report(number).attempts, rig.result(number).outcome) == (2, "unknown")
+
+    @pytest.mark.parametrize("since", ["the answer came", "many answers", "a slow answer"])
+    def test_there_is_no_quick_repeat_without_a_recent_loss_or_for_a_busy_server(self, since: str) -> None:
+        rig = after_an_overtaken_write(is_lost=since != "the answer came")
+        answer_after(rig, *{"many answers": [5] * LOSS_REMEMBERED, "a slow answer": [300]}.get(since, []))
+        rig.submit()
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert len(rig.calls) == 1
+
+    def test_quick_reads_do_not_cause_repeats_of_slow_writes(self) -> None:
+        rig = answer_after(after_an_overtaken_write(), *[SOON_MS] * 12)
+        rig.effect = lambda call: "hold" if call.kind.is_command else "deliver"
+        for _ in range(50):
+            rig.read()
+            rig.pump()
+        rig.submit()
+        rig.pass_time(2 * SOON_MS)
+        assert len(submits(rig)) == 1
+
+    def test_the_first_batch_of_a_session_can_still_move_to_a_new_session(self) -> None:
+        rig = after_an_overtaken_write()
+        rig.now_ms += rig.limits.session_idle_ms
+        rig.effect = lambda call: "hold" if call.kind.is_command else "deliver"
+        rig.submit()
+        rig.pass_time(SOON_MS)
+        assert len(submits(rig)) == 1
+
+    def test_a_blocking_caller_leaves_the_fast_path_after_a_loss_and_returns_to_it(self) -> None:
+        rig = answer_after(Rig().connected())
+        rig.submit_directly(b"lost", 5_000, is_recalled=True)
+        rig.held.clear()
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(rig.limits.attempt_ms)
+        assert rig.engine.open_fast_path(rig.now_ms) is None
+        answer_after(rig, *[5] * LOSS_REMEMBERED)
+        assert rig.engine.open_fast_path(rig.now_ms) is not None
+
+
+@pytest.mark.parametrize(
+    ("took_ms", "calls"),
+    [
+        pytest.param([5] * 64 + [76] * 14, DISTANT_CALLS, id="distant for a second"),
+        pytest.param([5] * 64, 2, id="near"),
+        pytest.param([40, 76, 120] * 8, 2, id="a queue"),
+        pytest.param([500] * 12, 2, id="a long queue"),
+        pytest.param([76] * 14 + [5], 2, id="near again"),
+    ],
+)
+def test_only_steadily_slow_writes_get_more_calls_in_flight(took_ms: list[int], calls: int) -> None:
+    rig = answer_after(Rig().connected(), *took_ms)
+    for _ in range(10):
+        rig.submit()
+        rig.pump()
+    assert len(rig.held) == calls
