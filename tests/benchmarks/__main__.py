@@ -25,6 +25,7 @@ from raft_actors.analysis.exit_codes import Question, Questions
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
+from tests.benchmarks import bad_networks
 from tests.benchmarks import simulation as simulated
 from tests.benchmarks.against import compared_trees, cpu_rows, gain_rows, reached, run_against, running_sides
 from tests.benchmarks.archiving import local_s3, run_archive, run_day
@@ -56,6 +57,7 @@ from tests.benchmarks.installs import INSTALLS, install_and_restart
 from tests.benchmarks.large_runs import OPERATIONS, TEN_MILLION, run_large_runs, run_once, target_rows
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.micro import run_micro
+from tests.benchmarks.network_trials import TRIALS
 from tests.benchmarks.publish import PUBLISHABLE, in_table_order
 from tests.benchmarks.recording_cost import run_observed_store, run_recording_cost
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
@@ -373,6 +375,20 @@ def serve(turns: int, count: int) -> None:
 def sim(rounds: int) -> None:
     """The speed and the profile of the tests' simulation."""
     subprocess.run([sys.executable, "-m", "tests.simulation.sim", "speed", f"--rounds={rounds}"], check=True)
+
+
+@main.command("bad-networks", cls=Question)
+@_base_option()
+@click.option("--shape", "shapes", multiple=True, type=click.Choice(list(TRIALS)), help="Only this one; repeatable.")
+@click.option("--seeds", default=5, show_default=True, type=click.IntRange(1), help="On Ray: turns.")
+@click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1), help="Of each load on Ray.")
+def networks(base: str | None, shapes: Sequence[str], seeds: int, seconds: float) -> None:
+    """The client under loss, distance and overload, simulated; about 4 minutes a tree. --shape=ray: loss on Ray."""
+    chosen = shapes or [name for name in TRIALS if name != bad_networks.RAY]
+    with compared_trees(base) as trees:
+        run = bad_networks.run_bad_networks(trees, chosen, seeds, seconds, _say)
+    click.echo(f"\n{_text(bad_networks.target_rows(run.results))}\n\n{run.conditions}")
+    _keep("bad-networks", run, chosen)
 
 
 @contextmanager

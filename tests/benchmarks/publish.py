@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks import simulation
+from tests.benchmarks import bad_networks, simulation
 from tests.benchmarks.against import HERE, cpu_rows
 from tests.benchmarks.capacity import tables as capacity
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL
@@ -35,6 +35,7 @@ PUBLISHABLE: Final = (
     "large-restart.json",
     "large-replace.json",
     "simulation.json",
+    "bad-networks.json",
 )
 DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -94,6 +95,9 @@ def filled(text: str, folder: Path) -> str:
         parts["simulation_speed"] = f"{markdown(simulation.without_targets(speed))}\n\n{simulated.conditions}"
         parts["simulation_kills"] = markdown(simulation.without_targets(kills))
         parts["simulation_sweep"] = markdown(simulation.sweep_rows(simulated.results))
+    if (networks := Run.read(folder / "bad-networks.json")) is not None:
+        table = markdown(simulation.without_targets(bad_networks.target_rows(networks.results)))
+        parts["bad_networks"] = f"{table}\n\n{networks.conditions}"
     if durable is not None and counters is not None and hosts is not None:
         parts["readme_durable"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)

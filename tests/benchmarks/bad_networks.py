@@ -1,0 +1,108 @@
+"""Compares the client of two trees under loss, distance and overload, with the trials of network_trials.py.
+
+A simulated trial has the same result on every machine. The trial "ray" repeats the trials of loss on Ray, to check that
+they point in the same direction there.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from statistics import median
+from typing import Final, NamedTuple
+
+from tests.benchmarks import network_trials
+from tests.benchmarks.against import BASE, HERE, commit_of, reached
+from tests.benchmarks.figures import short
+from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
+
+RAY: Final = "ray"
+
+
+class Row(NamedTuple):
+    title: str
+    trial: str
+    figure: str
+    must: float | None = None
+    """How many times better than the base the figure must be. The base is the last commit with release 2.2's client."""
+    aim: float | None = None
+
+
+ROWS: Final = (
+    Row("5 % loss, 50 operations a second: p99, ms", "loss-5", "p99", 3, 8),
+    Row("10 % loss: p90, ms", "loss-10", "p90", 2.5, 8),
+    Row("20 % loss: p90, ms", "loss-20", "p90", 1.5, 8),
+    Row("20 % loss: failed operations of all seeds", "loss-20", "failed"),
+    Row("5 % loss, a blocking caller: calls a second", "blocking", "rate", 3, 8),
+    Row("distance, a lone put: median, ms", "distance", "lone"),
+    Row("distance, 50 puts a second: median, ms", "distance", "put", 1.2, 1.5),
+    Row("the same, 2 s after the distance began", "distance", "early put"),
+    Row("distance, 50 gets a second: median, ms", "distance", "get"),
+    Row("overload at 30 ms: puts a second", "overload", "rate", 0.95, 1),
+    Row("the same, in the last 10 s", "overload", "last rate", 0.95, 1),
+    Row("overload at 30 ms and 5 % loss: puts a second", "overload-loss", "rate", 0.85, 1),
+    Row("the same, in the last 10 s", "overload-loss", "last rate", 0.85, 1),
+    Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
+    Row("the same, with three members", "collapse-3", "last rate"),
+    Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls", 0.85, 1),
+    Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls", 0.85, 1),
+    Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls", 0.85, 1),
+    Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99", 1),
+    Row("on Ray, 10 % loss: p90, ms", RAY, "0.1 p90", 1),
+    Row("on Ray, 20 % loss: p90, ms", RAY, "0.2 p90", 1),
+    Row("on Ray, 20 % loss: failed operations of all turns", RAY, "0.2 failed"),
+    Row("on Ray, 5 % loss, a blocking caller: calls a second", RAY, "rate", 1),
+)
+
+
+def run_bad_networks(
+    trees: Mapping[str, Path], trials: Sequence[str], seeds: int, seconds: float, say: Callable[[str], object]
+) -> Run:
+    """Runs each trial with each seed in each tree. The trees alternate, which matters on Ray."""
+    results: Results = {}
+    for trial in trials:
+        results[trial] = {label: [] for label in trees}
+        for seed in range(seeds):
+            for label, tree in trees.items():
+                say(f"{trial}, seed {seed}: {label}")
+                results[trial][label].append(_in_tree(tree, trial, seed, *([seconds] if trial == RAY else [])))
+    sentences = [f"Simulated figures are medians of {seeds} seeds."] if set(trials) != {RAY} else []
+    if RAY in trials:
+        sentences.append(f"On Ray: {conditions(Size(turns=seeds))}.")
+    if BASE in trees:
+        sentences.append(f"The base is {commit_of(trees[BASE])}.")
+    return Run(results, " ".join(sentences))
+
+
+def _in_tree(tree: Path, *arguments: object) -> Turn:
+    command = [sys.executable, "-P", network_trials.__file__, *map(str, arguments)]
+    printed = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, text=True)
+    figures: Turn = json.loads(next(line[1:] for line in printed.splitlines() if line.startswith("= ")))
+    return figures
+
+
+def target_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each figure that was measured: each tree's median, and with a base how many times better ours is."""
+    rows = []
+    for row in (row for row in ROWS if row.trial in results):
+        combine = sum if row.figure.endswith("failed") else median
+        values = {label: combine(turn[row.figure] for turn in turns) for label, turns in results[row.trial].items()}
+        cells = {"trial": row.title} | {label: short(value) for label, value in values.items()}
+        if BASE in values:
+            cells |= _compared(row, values[BASE], values[HERE])
+        rows.append(cells)
+    return rows
+
+
+def _compared(row: Row, base: float, here: float) -> dict[str, str]:
+    if row.figure.endswith("failed"):
+        return {"times better": "-", "reached": "MISSED" if here else "aim"}
+    larger, smaller = (here, base) if row.figure.endswith("rate") else (base, here)
+    if not smaller:
+        return {"times better": "-", "reached": "-"}
+    return {"times better": f"{larger / smaller:.2f}", "reached": reached(larger / smaller, row.must, row.aim)}

@@ -1,0 +1,37 @@
+"""The table of the client on a bad network, and three of its trials as tests of the whole client."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.benchmarks import network_trials
+from tests.benchmarks.bad_networks import target_rows
+
+
+def test_a_higher_rate_and_a_lower_latency_are_better_and_a_failure_misses_the_target() -> None:
+    rows = target_rows(
+        {
+            "loss-20": {"base": [{"p90": 900, "failed": 0}], "here": [{"p90": 300, "failed": 1}]},
+            "blocking": {"base": [{"rate": 10}], "here": [{"rate": 20}]},
+            "collapse": {"base": [{"last rate": 0}], "here": [{"last rate": 20}]},
+        }
+    )
+    judged = [(row["times better"], row["reached"]) for row in rows]
+    assert judged == [("3.00", "must"), ("-", "MISSED"), ("2.00", "MISSED"), ("-", "-")]
+
+
+@pytest.mark.long
+def test_a_store_whose_queue_is_three_seconds_long_serves_at_least_half_its_capacity() -> None:
+    assert network_trials.overload(members=1, call_ms=45, share=0, seed=0)["last rate"] >= 1000 / 45 / 2
+
+
+@pytest.mark.long
+def test_a_blocking_caller_does_not_wait_for_a_timeout_at_each_loss() -> None:
+    """That would allow about 14 calls a second."""
+    assert network_trials.blocking(share=0.05, seed=0, seconds=4)["rate"] >= 3 * 14
+
+
+@pytest.mark.long
+def test_concurrent_puts_to_a_distant_group_take_about_as_long_as_a_lone_put() -> None:
+    figures = network_trials.distance(seed=0)
+    assert max(figures["early put"], figures["put"]) <= 1.25 * figures["lone"]
