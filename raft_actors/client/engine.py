@@ -175,9 +175,9 @@ class ClientEngine:
         for operation in withdrawn:
             self._end([(operation, outcomes.withdrawn())], None)
 
-    def know(self, members: Sequence[MemberId]) -> bool:
+    def set_members(self, members: Sequence[MemberId]) -> bool:
         """Set the known members. Returns True if a server named a leader that is not among them."""
-        return self._route.know(members)
+        return self._route.set_members(members)
 
     def take_ended(self) -> list[EndedOperations]:
         """Returns the operations that ended since the last call, each once."""
@@ -238,7 +238,7 @@ class ClientEngine:
             self._paces[call.member_id].repeated()
         else:
             self._timeouts.ran_out()
-            self._route.silent(call.member_id, now_ms)
+            self._route.suspect(call.member_id, now_ms)
         if call.batch is not None:
             self._pending[call.kind].retry(call.batch)
         if call.is_direct:  # the caller may never report back, and the call would stay open forever
@@ -542,7 +542,7 @@ class ClientEngine:
         """Record that the call could not begin, so its attempt was never sent."""
         call = self._close_call(call_number)
         if call is not None:
-            self._route.silent(call.member_id, now_ms)
+            self._route.suspect(call.member_id, now_ms)
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
             if call.batch is not None:
                 call.batch.attempts -= 1
@@ -578,11 +578,11 @@ class ClientEngine:
         if is_unserved and call.kind in (OperationKind.CONTACT, OperationKind.STALE):
             self._pending[call.kind].backoff.grow(now_ms, self._timeouts.usual_ms)
         if answer is None:
-            self._route.silent(call.member_id, now_ms)
+            self._route.suspect(call.member_id, now_ms)
             if call.is_direct and now_ms >= call.began_ms + self._limits.attempt_ms:  # no later call can overtake it
                 self._paces[call.member_id].miss(call)
         else:
-            self._route.spoke(call.member_id)
+            self._route.note_answer(call.member_id)
             if call.is_missing:
                 self._paces[call.member_id].found(call)
             if call.kind is OperationKind.FLUSH:  # a flush's duration measures the bucket, not the group
@@ -655,11 +655,11 @@ class ClientEngine:
         """Handle the answer to a read that looks for the leader. Only the leader answers it with `QueryDone`."""
         match answer:
             case QueryDone(applied_index=applied_index):
-                self._route.leads(call.member_id)
+                self._route.note_leader(call.member_id)
                 if self._has_commands or self._session.owes_barrier_write:  # a batch follows at once
                     self._session.learn(applied_index)
             case NotLeader(leader=hint):
-                self._route.follows(call.member_id, hint, now_ms)
+                self._route.note_not_leader(call.member_id, hint, now_ms)
                 if self._operations and not self._timeouts.is_quick:  # pause as long as answers take now
                     pause_ms = max(self._limits.backoff_ms_min, now_ms - call.began_ms)
                     self._pending[OperationKind.CONTACT].backoff.shorten(now_ms + pause_ms)
@@ -691,7 +691,7 @@ class ClientEngine:
             return_ms = min(return_ms, max(WORK_MS, len(results)))  # distance does not slow the callers down
         self._pending[call.kind].expect(len(results), now_ms + return_ms)
         if call.kind is not OperationKind.STALE:
-            self._route.leads(call.member_id)
+            self._route.note_leader(call.member_id)
             self._pending[OperationKind.CONTACT].backoff.reset()
         if batch.session is not None:
             batch.session.confirm_acked(batch.acked_below)
@@ -733,7 +733,7 @@ class ClientEngine:
         batch.overloaded = isinstance(answer, Overloaded | WindowExceeded)
         match answer:
             case NotLeader(leader=hint):
-                self._route.follows(call.member_id, hint, now_ms)
+                self._route.note_not_leader(call.member_id, hint, now_ms)
             case AwaitingFirstSnapshot() | MachineStopped():
                 self._route.does_not_lead(call.member_id)
             case None | Unknown() | Retired():

@@ -59,13 +59,13 @@ class Route:
         """The members that have not answered since their last timeout or failure, each with the time until which it is
         asked last."""
         self._unknown_leader: MemberId | None = None
-        """A leader outside `members` that a hint has named since the last call of `know`."""
+        """A leader outside `members` that a hint has named since the last call of `set_members`."""
         self._hints: dict[MemberId, tuple[MemberId | None, int]] = {}
         """The members that have denied being the leader since a leader last answered: whom each named, and when."""
         self.leader: MemberId | None = None
         """The server that last proved to be the leader; None once it has denied that or gone silent."""
 
-    def know(self, members: Sequence[MemberId]) -> bool:
+    def set_members(self, members: Sequence[MemberId]) -> bool:
         """Set the members. The first to be asked is chosen at random, or all clients would ask the same member.
 
         Returns True if a server named a leader that is not among them.
@@ -92,7 +92,7 @@ class Route:
         """Move the round-robin position to the member after this one."""
         self._next = (self.members.index(member_id) + 1) % len(self.members)
 
-    def leads(self, member_id: MemberId) -> None:
+    def note_leader(self, member_id: MemberId) -> None:
         """Record that this member acted as the leader. A late answer does not replace a known leader."""
         if self.leader is None and member_id in self.members:
             self.leader = member_id
@@ -103,7 +103,7 @@ class Route:
         if self.leader == member_id:
             self.leader = None
 
-    def follows(self, member_id: MemberId, hint: MemberId | None, now_ms: int) -> None:
+    def note_not_leader(self, member_id: MemberId, hint: MemberId | None, now_ms: int) -> None:
         """Record that this member denied being the leader, and named `hint`."""
         self.does_not_lead(member_id)
         self._hints[member_id] = hint, now_ms
@@ -126,11 +126,11 @@ class Route:
             case _:
                 return None
 
-    def spoke(self, member_id: MemberId) -> None:
+    def note_answer(self, member_id: MemberId) -> None:
         """Stop suspecting a member that has answered, whatever the answer."""
         self._suspected_until_ms.pop(member_id, None)
 
-    def silent(self, member_id: MemberId, now_ms: int) -> None:
+    def suspect(self, member_id: MemberId, now_ms: int) -> None:
         """Suspect a member that timed out or was unreachable."""
         self._suspected_until_ms[member_id] = now_ms + self._limits.suspicion_ms
         self.does_not_lead(member_id)

@@ -542,7 +542,7 @@ class GroupClient:
         self._waking_loops.clear()  # else a loop that lost its wake-up callback would never schedule another
         self._receive()
         now_ms = self.runtime.now_ms()
-        if self._engine.know(self.servers.members()):
+        if self._engine.set_members(self.servers.members()):
             self.servers.request_refresh()
         self._engine.hung_call = None if self._hung_calls is None else self._hung_calls.latest
         self._engine.tick(now_ms)

@@ -97,7 +97,7 @@ class ClientProcess(SimulatedProcess):
         self.clock = SkewedClock(world.timeline, start_ms=5_000, rate=1000)
         self.engine = ClientEngine(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
         self._known = tuple(member.member_id for member in world.genesis.configuration.members)
-        self.engine.know(self._known)
+        self.engine.set_members(self._known)
         self.under_way: dict[int, Wanted] = {}
         self._versions: dict[str, int] = {}
         """The last seen version of each key."""
@@ -132,7 +132,7 @@ class ClientProcess(SimulatedProcess):
             if known != self._known:
                 self._known = known
                 self.world.watch.count("clients learned other members")
-            self.engine.know(known)
+            self.engine.set_members(known)
         self._refresh_members_later()
 
     # -- users --------------------------------------------------------------------------------------------------------

@@ -131,7 +131,7 @@ class Rig:
     def __post_init__(self) -> None:
         self._ids = count(self.first_id)
         self.engine = ClientEngine(self.limits, random.Random(self.seed), self._draw)
-        self.engine.know(self.group.members)
+        self.engine.set_members(self.group.members)
         self.calls: list[ServerCall] = []
         self.held: list[ServerCall] = []
         self.outcomes: dict[int, tuple[Result, OperationReport]] = {}

@@ -16,7 +16,7 @@ M0, M1, M2 = MemberId(0), MemberId(1), MemberId(2)
 
 def new_route() -> Route:
     route = Route(ClientLimits(suspicion_ms=100), random.Random(1))
-    route.know((M0, M1, M2))
+    route.set_members((M0, M1, M2))
     return route
 
 
@@ -25,7 +25,7 @@ class TestRoundRobin:
         firsts = set()
         for seed in range(20):
             route = Route(ClientLimits(), random.Random(seed))
-            route.know((M0, M1, M2))
+            route.set_members((M0, M1, M2))
             firsts.add(route.round_robin(0)[0])
         assert firsts == {M0, M1, M2}
 
@@ -37,15 +37,15 @@ class TestRoundRobin:
     def test_a_silent_member_comes_last_for_a_while(self) -> None:
         route = new_route()
         route.was_asked(M0)
-        route.silent(M1, 0)
+        route.suspect(M1, 0)
         assert route.round_robin(50) == [M2, M0, M1]
         assert route.round_robin(100) == [M1, M2, M0]
 
     def test_a_silent_member_regains_its_position_when_it_answers(self) -> None:
         route = new_route()
         route.was_asked(M0)
-        route.silent(M1, 0)
-        route.spoke(M1)
+        route.suspect(M1, 0)
+        route.note_answer(M1)
         assert route.round_robin(50) == [M1, M2, M0]
 
     def test_the_order_is_empty_without_members(self) -> None:
@@ -55,48 +55,48 @@ class TestRoundRobin:
 class TestLeader:
     def test_a_member_that_answered_as_leader_is_the_leader(self) -> None:
         route = new_route()
-        route.leads(M2)
+        route.note_leader(M2)
         assert route.leader == M2
 
     def test_a_hint_does_not_set_the_leader(self) -> None:
         """During an election the followers continue naming a leader that is dead."""
         route = new_route()
-        route.follows(M0, M2, 0)
+        route.note_not_leader(M0, M2, 0)
         assert route.leader is None
 
     def test_a_late_answer_does_not_replace_the_leader(self) -> None:
         route = new_route()
-        route.leads(M1)
-        route.leads(M0)
+        route.note_leader(M1)
+        route.note_leader(M0)
         assert route.leader == M1
 
     @pytest.mark.parametrize("member", [M0, M1])
     def test_only_the_leaders_own_denial_clears_the_leader(self, member: MemberId) -> None:
         route = new_route()
-        route.leads(M0)
-        route.follows(member, M2, 0)
+        route.note_leader(M0)
+        route.note_not_leader(member, M2, 0)
         assert route.leader == (None if member == M0 else M0)
 
     def test_a_silent_leader_is_forgotten(self) -> None:
         route = new_route()
-        route.leads(M0)
-        route.silent(M0, 0)
+        route.note_leader(M0)
+        route.suspect(M0, 0)
         assert route.leader is None
 
     def test_a_hint_at_an_unknown_member_triggers_one_lookup(self) -> None:
         """The member may be new. If it was removed instead, it must not be looked up forever."""
         route = new_route()
-        assert not route.know(route.members)
-        route.follows(M0, MemberId(9), 0)
-        assert route.know(route.members)
-        assert not route.know(route.members)
-        route.follows(M0, MemberId(9), 0)
-        assert not route.know((*route.members, MemberId(9))), "found meanwhile"
+        assert not route.set_members(route.members)
+        route.note_not_leader(M0, MemberId(9), 0)
+        assert route.set_members(route.members)
+        assert not route.set_members(route.members)
+        route.note_not_leader(M0, MemberId(9), 0)
+        assert not route.set_members((*route.members, MemberId(9))), "found meanwhile"
 
     def test_a_leader_that_left_the_group_is_forgotten(self) -> None:
         route = new_route()
-        route.leads(M2)
-        route.know((M0, M1))
+        route.note_leader(M2)
+        route.set_members((M0, M1))
         assert route.leader is None
 
 
