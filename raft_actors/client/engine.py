@@ -504,6 +504,7 @@ class ClientEngine:
         pace, expected_ms = self._paces[member_id], self._timeouts.expected_ms
         is_distant = pace.is_distant and kind is OperationKind.COMMAND
         gather_ms = self._timeouts.usual_ms // DISTANT_CALLS if is_distant else expected_ms
+        timeout_ms = max(self._timeouts.ms, pace.patience_ms)
         call = ServerCall(
             number=next(self._numbers),
             kind=kind,
@@ -513,7 +514,8 @@ class ClientEngine:
             began_ms=now_ms,
             late_from_ms=now_ms + expected_ms + 1,
             gather_until_ms=now_ms + gather_ms + 1,
-            patient_until_ms=now_ms + max(self._timeouts.ms, pace.patience_ms),
+            timeout_ms=timeout_ms,
+            patient_until_ms=now_ms + timeout_ms,
             overdue_at_ms=now_ms + max(listen_ms + self._limits.attempt_ms, pace.patience_ms),
         )
         if batch is not None:

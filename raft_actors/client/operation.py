@@ -403,6 +403,8 @@ class ServerCall:
     """When this call becomes slower than nearly all others."""
     gather_until_ms: int
     """Until this time, the next batch waits for this call's answer, or for as many operations as this call has."""
+    timeout_ms: int
+    """The timeout that this call began with. Slow answers to other calls may move `patient_until_ms` beyond it."""
     patient_until_ms: int
     """When this call times out and is marked `silent`. A later answer is still accepted."""
     overdue_at_ms: int

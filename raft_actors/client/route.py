@@ -188,8 +188,9 @@ class ServerPace:
 
     def __init__(self, limits: ClientLimits) -> None:
         self._attempt_ms = limits.attempt_ms
+        self._first_slow_ms_max = 2 * limits.call_ms
         self.patience_ms = 0
-        """The least timeout of a call: twice the time that the latest answer took."""
+        """The least timeout of a call: twice the time that the latest answer took, within the limits of `answered`."""
         self.is_distant = False
         """Whether writes are steadily slow, but not as slow as a timeout."""
         self._missing: dict[int, int] = {}
@@ -213,7 +214,9 @@ class ServerPace:
     def answered(self, call: ServerCall, now_ms: int, *, is_success: bool) -> None:
         """Record the call's response time."""
         took_ms = now_ms - call.began_ms
-        self.patience_ms = min(2 * took_ms, PATIENCE_MS_MAX)
+        # A very late answer may follow a pause or a partition. Counted in full, it would delay the next failover.
+        counted_ms = min(took_ms, max(call.timeout_ms, self._first_slow_ms_max))
+        self.patience_ms = min(2 * counted_ms, PATIENCE_MS_MAX)
         self._answer_count += 1
         self._repeat_count = 0
         if is_success:

@@ -35,7 +35,7 @@ Method: TypeAlias = Callable[[bytes, Reply], None]
 CONNECTIONS_MAX: Final = 2048
 """The most open connections. A client process has one or two; any further clients call through Ray."""
 CALLS_MAX: Final = 64
-"""Concurrent calls per connection. Clients make fewer; any excess waits in the socket."""
+"""Concurrent calls per connection. Clients rarely make so many; any excess waits in the socket."""
 BACKLOG: Final = 128
 RETRY_S: Final = 1.0
 """Seconds before a retry when listening fails, or when accepting runs out of descriptors."""

@@ -40,7 +40,7 @@ def after_an_overtaken_write(*, is_lost: bool = True) -> Rig:
 class TestBusyServer:
     def test_a_call_may_take_twice_as_long_as_the_latest_answer(self) -> None:
         """A lookup or a probe would join the same queue, and double the server's work."""
-        rig = answer_after(Rig().connected(), 4_500)
+        rig = answer_after(Rig().connected(), 4_500, 4_500)
         number = rig.submit(timeout_ms=60_000)
         rig.pass_time(100)
         rig.submit(timeout_ms=60_000)
@@ -51,6 +51,21 @@ class TestBusyServer:
         rig.group.elect(1)
         rig.effect = lambda _: "deliver"
         rig.pass_time(6_000)
+        assert rig.report(number).server == 1
+
+    @pytest.mark.parametrize("held_count", [1, 2])
+    def test_the_late_answers_after_a_partition_do_not_delay_the_next_failover_for_long(self, held_count: int) -> None:
+        rig = answer_after(Rig().connected())
+        for _ in range(held_count):
+            rig.submit(timeout_ms=60_000)
+            rig.pump()
+        rig.now_ms += 15_000
+        rig.deliver_held()
+        rig.group.elect(1)
+        rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
+        number = rig.submit(timeout_ms=60_000)
+        rig.pass_time(8_000 + SOON_MS)
+        assert number in rig.outcomes
         assert rig.report(number).server == 1
 
     def test_a_slow_answer_extends_the_calls_that_are_open(self) -> None:
