@@ -235,7 +235,7 @@ class ClientEngine:
             self._pending[call.kind].slots[call.member_id].presume_lost(call.number)
         elif until_ms < call.patient_until_ms:  # a quick repeat
             self._pending[call.kind].slots[call.member_id].presume_lost(call.number)
-            self._paces[call.member_id].repeated()
+            self._paces[call.member_id].repeated(call)
         else:
             self._timeouts.ran_out()
             self._route.suspect(call.member_id, now_ms)
@@ -502,6 +502,7 @@ class ClientEngine:
             if kind.is_command:
                 self._number_attempt(batch, now_ms)
         pace, expected_ms = self._paces[member_id], self._timeouts.expected_ms
+        pace.expire(now_ms)
         is_distant = pace.is_distant and kind is OperationKind.COMMAND
         gather_ms = self._timeouts.usual_ms // DISTANT_CALLS if is_distant else expected_ms
         timeout_ms = max(self._timeouts.ms, pace.patience_ms)

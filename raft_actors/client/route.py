@@ -21,7 +21,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.slots import BYTES_PER_MS, RECENT_COUNT_MIN, RecentTimes, ResponseTimes
 
 PATIENCE_MS_MAX: Final = 30_000
-"""The longest timeout that a slow answer can cause."""
+"""The longest timeout that a slow answer can cause, and how long that answer is remembered."""
 LOSS_REMEMBERED: Final = 256
 """A lost call allows quick repeats until the server has given this many further answers."""
 REPEATS_MAX: Final = 2
@@ -31,6 +31,8 @@ HEAVY_LOSS_REPEATS_MAX: Final = 5
 """With this many missing calls, over a quarter of all, a run of losses is likelier than overload."""
 REPEAT_MARGIN_MS: Final = 5
 """Added to the wait before a quick repeat, because a thread switch can double a response time of a millisecond."""
+LOCAL_READS: Final = frozenset({OperationKind.STALE, OperationKind.LEASE_READ})
+"""A server answers these alone, so they stay quick while all other calls wait for a disk or a follower."""
 WORK_MS: Final = 10
 """The CPU work of a call and of its callers, on idle machines."""
 DISTANT_CALLS: Final = 3
@@ -196,8 +198,9 @@ class ServerPace:
         self._missing: dict[int, int] = {}
         """By number, the calls that seem lost, each with the `_answer_count` at which it is forgotten."""
         self._answer_count = 0
-        self._repeat_count = 0
-        """Quick repeats since the latest answer."""
+        self._answered_ms = 0
+        self._repeat_counts = {False: 0, True: 0}
+        """Quick repeats since the latest answer, by whether the calls are `LOCAL_READS`."""
         self._times: defaultdict[OperationKind, RecentTimes] = defaultdict(RecentTimes)
         """The response times of successful calls."""
 
@@ -218,7 +221,8 @@ class ServerPace:
         counted_ms = min(took_ms, max(call.timeout_ms, self._first_slow_ms_max))
         self.patience_ms = min(2 * counted_ms, PATIENCE_MS_MAX)
         self._answer_count += 1
-        self._repeat_count = 0
+        self._answered_ms = now_ms
+        self._repeat_counts[call.kind in LOCAL_READS] = 0
         if is_success:
             times = self._times[call.kind]
             times.add(took_ms, now_ms)
@@ -227,6 +231,11 @@ class ServerPace:
                 self.is_distant = is_slow and len(times) >= RECENT_COUNT_MIN and times.depth(WORK_MS) >= DISTANT_CALLS
         if self._missing:
             self._missing = {number: until for number, until in self._missing.items() if until > self._answer_count}
+
+    def expire(self, now_ms: int) -> None:
+        """Forget a slow answer that came long ago, because it would delay a failover."""
+        if now_ms > self._answered_ms + PATIENCE_MS_MAX:
+            self.patience_ms = 0
 
     def miss(self, call: ServerCall) -> None:
         """Record that the call seems lost."""
@@ -244,13 +253,13 @@ class ServerPace:
         The wait follows the median. The members lose calls too, and the few answers that this delays would dominate a
         mean and a deviation.
         """
-        times = self._times[call.kind]
+        times, repeat_count = self._times[call.kind], self._repeat_counts[call.kind in LOCAL_READS]
         repeats_max = HEAVY_LOSS_REPEATS_MAX if len(self._missing) > HEAVY_LOSS_COUNT else REPEATS_MAX
-        if not times or self._repeat_count >= repeats_max or self.is_busy:
+        if not times or repeat_count >= repeats_max or self.is_busy:
             return None
-        wait_ms = (2 * times.median_ms + REPEAT_MARGIN_MS) << self._repeat_count
+        wait_ms = (2 * times.median_ms + REPEAT_MARGIN_MS) << repeat_count
         return call.began_ms + wait_ms + len(call.data) // BYTES_PER_MS
 
-    def repeated(self) -> None:
+    def repeated(self, call: ServerCall) -> None:
         """Record a quick repeat."""
-        self._repeat_count += 1
+        self._repeat_counts[call.kind in LOCAL_READS] += 1

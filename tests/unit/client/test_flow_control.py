@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.client.route import DISTANT_CALLS, HEAVY_LOSS_COUNT, LOSS_REMEMBERED, REPEATS_MAX
+from raft_actors.client.route import DISTANT_CALLS, HEAVY_LOSS_COUNT, LOSS_REMEMBERED, PATIENCE_MS_MAX, REPEATS_MAX
 from tests.support.client.world import Rig, applied, attempt_at, submits
 
 SOON_MS = 100
@@ -68,6 +68,15 @@ class TestBusyServer:
         assert number in rig.outcomes
         assert rig.report(number).server == 1
 
+    def test_a_slow_answer_of_long_ago_does_not_delay_a_failover(self) -> None:
+        rig = answer_after(Rig().connected(), *[5] * 8, 4_000)
+        rig.now_ms += PATIENCE_MS_MAX + 1
+        rig.group.elect(1)
+        rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
+        number = rig.submit(timeout_ms=60_000)
+        rig.pass_time(2 * rig.limits.call_ms + SOON_MS)
+        assert number in rig.outcomes
+
     def test_a_slow_answer_extends_the_calls_that_are_open(self) -> None:
         rig = answer_after(Rig().connected())
         for _ in range(2):
@@ -109,6 +118,15 @@ class TestQuickRepeats:
         rig.effect = lambda _: "deliver"
         rig.pass_time(SOON_MS)
         assert rig.report(number).server == 1
+
+    def test_the_answers_to_stale_reads_allow_no_further_repeats_of_a_write(self) -> None:
+        rig = after_an_overtaken_write()
+        rig.effect = lambda call: "hold" if call.kind is OperationKind.COMMAND else "deliver"
+        rig.submit()
+        for _ in range(60):
+            rig.stale()
+            rig.pass_time(5)
+        assert len(submits(rig)) == 1 + REPEATS_MAX
 
     def test_heavy_loss_allows_more_repeats(self) -> None:
         rig = after_an_overtaken_write()
