@@ -142,6 +142,8 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     Run({"kills": {"ray": [on_ray], "simulated": [kills], "seeds": [kills]}}, "On a Saturday.").write(
         tmp_path / "simulation.json"
     )
+    loss = {BASE: [{"p99": 400.0, "failed": 0}], HERE: [{"p99": 50.0, "failed": 0}]}
+    Run({"loss-5": loss}, "On a Sunday.").write(tmp_path / "bad-networks.json")
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
     assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
@@ -155,6 +157,7 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     assert "| sessions in 1 GiB: dicts in a list | 2,000 |" in page
     assert page.count("| fill | 7 | 2.00 | 1.00 | - | - |") == 2
     assert "| 100 leader kills | the table and the verdict | 300 | 10 | 30.0 |" in page
+    assert "| 5 % loss, 50 operations a second: p99, ms | 400 | 50 | 8.00 |" in page
     assert "On a Monday." in page
     assert "On a Tuesday." in page
     assert "No run is published" not in readme + page

@@ -294,7 +294,7 @@ def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig
         StateCodec, "encode_pieces", lambda *args, **options: encoded.append(0) or encode(*args, **options)
     )
     assert (call("a", counter.touch), call("b", counter.get), call("c", counter.peek)) == (None, 0, 0)
-    assert [(request.op, len(request.keys)) for request in rig.sent] == [("commit", 3), ("get", 0)]
+    assert [(request.op, len(request.changed)) for request in rig.sent] == [("commit", 3), ("get", 0)]
     assert len(encoded) == 2  # the entry and the result
 
 
