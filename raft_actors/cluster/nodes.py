@@ -316,7 +316,7 @@ def survey(
 
 
 def prepare_probes(node_ids: Sequence[str]) -> None:
-    """Has a worker for the first probe start on each of these nodes, while the keeper starts. Does not wait."""
+    """Starts a Ray worker on each node, so that the keeper's first probe finds one ready. Does not wait."""
     for node_id in node_ids:
         ask_head(partial(_load.options(**options_for_node(node_id)).remote, NodeReport))
 
