@@ -241,12 +241,15 @@ class RayServers:
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
         """Makes a call on a socket, and blocks for the answer; None if the call failed or timed out. Raises `NotSent`
         if only `begin` can make the call (`Servers.exchange` in sender.py)."""
-        server = self._servers.get(member_id)
-        # Fault injection has to see every call, and takes locks, which the fast path must not do.
-        if server is None or self._wire is not DIRECT or connection() != server.connection:
+        server, dst = self._servers.get(member_id), f"s{member_id}"
+        if server is None or connection() != server.connection or not self._wire.is_clear(dst, method):
             raise NotSent
+        until_s = time.monotonic() + timeout_s
         record = self._records.begin(member_id, method, len(data), operations=1)
         answer = (server.link or server.relay).exchange(IpcKind[method.upper()], data, timeout_s)
+        if not self._wire.receive(dst, method, len(data), answer, until_s):
+            record("dropped")
+            return None
         record("unavailable" if answer is None else "ok")
         return answer
 

@@ -373,6 +373,16 @@ class Wire(Protocol):
         Exceptions from `begin` propagate if it runs synchronously."""
         ...
 
+    def is_clear(self, dst: int | str, method: str) -> bool:
+        """Whether no fault applies to such a call now, so that its caller may bypass `send`. Takes no lock."""
+        ...
+
+    def receive(self, dst: int | str, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+        """Report a call that has bypassed `send`, with its answer; None if it failed. Takes no lock.
+
+        Returns False if a fault, which began during the call, withholds the answer until this `time.monotonic`."""
+        ...
+
     def finish_sync(self, began_s: float) -> None:
         """Wait until this member's sync, which began at this `time.monotonic`, has taken the time of a slow disk."""
         ...
@@ -388,6 +398,14 @@ class _Direct:
     def send(self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
         """Like `Wire.send`."""
         begin().add_done_callback(ended)
+
+    def is_clear(self, dst: int | str, method: str) -> bool:
+        """Like `Wire.is_clear`: always."""
+        return True
+
+    def receive(self, dst: int | str, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+        """Like `Wire.receive`: every answer arrives."""
+        return True
 
     def finish_sync(self, began_s: float) -> None:
         """Like `Wire.finish_sync`: no disk is slowed."""

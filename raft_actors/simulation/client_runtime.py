@@ -205,7 +205,7 @@ class SimulatedServers:
         done(answer)
 
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> NoReturn:
-        """Leaves the fast path's call to `begin`, as on Ray with fault injection. That takes no virtual time."""
+        """Leaves the fast path's call to `begin`, as on Ray under a fault. That takes no virtual time."""
         raise NotSent
 
     def on_change(self, changed: Callable[[], None]) -> None:

@@ -445,7 +445,7 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
         """The outcomes of all messages, a row for each link (`src` to `dst`), method and part that had any. `offered`
         counts all, `size_bytes` their bytes; each was `untouched`, or at least one of the others. `delayed` and
         `reordered` count deliveries, so a duplicated message can count twice."""
-        links = self._links.items()
+        links = self._links.copy().items()  # the fast path adds links without a lock (wire.py)
         rows = [_row(src, dst, method, part.value, link.counts) for (src, dst, method, part), link in links]
         return [*rows, _row("*", "*", "*", "*", self._others)] if self._others.offered else rows
 

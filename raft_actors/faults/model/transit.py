@@ -65,6 +65,12 @@ class Transit:
         """Queues all messages from now on, until the next `set_rules` supplies the rules."""
         self._undecided = []
 
+    def is_clear(self, message: Message) -> bool:
+        """Returns whether the rules are known, and none matches the message. Any thread may call this at any time."""
+        if self._undecided is not None:  # read first, because `set_rules` writes it last
+            return False
+        return not any(rule.matches(message) for rule in self.plan.rules)
+
     def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Action, lost: Action) -> bool:
         """Sends one leg of a call. Returns True if the caller must deliver it right away. Otherwise `due` later returns
         `arrive` once for each delivery, or `lost`."""

@@ -14,6 +14,9 @@ These calls keep the guarantees of Ray's calls, so a fault produces only schedul
   answer is dropped: it may come from the actor's next process, which knows nothing of the first delivery and would
   report a definite "not done".
 
+A client's fast path (client/direct.py) must take no lock. So it bypasses `send` while no rule matches its call, and
+reports the call afterwards. If a rule has come by then, the wire's thread applies it to the reply.
+
 Every process polls for its rules and has no method to receive them. So a group without faults has no entry point for
 them, and a client in a driver, which is no actor, subscribes like any other process. Messages wait for the first
 answer, so that a process that starts during a partition does not talk across it. An injector's faults end when it dies
@@ -25,6 +28,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import queue
 import secrets
 import threading
 import time
@@ -39,7 +43,7 @@ import ray
 from ray.exceptions import ActorDiedError, RayError
 
 from raft_actors.clock import monotonic_ms
-from raft_actors.faults.model.plan import RuleCounts
+from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
 from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
@@ -81,7 +85,11 @@ class FaultyWire:
         self.node = node
         self._rng = rng
         self._transit = Transit(rng)
+        self._bypassed = Plan()
+        """Has no rules, and only counts the messages that bypassed `send`."""
         self._changed = threading.Condition()
+        self._inbox: queue.SimpleQueue[Action | None] = queue.SimpleQueue()
+        """Work for the wire's thread; None only wakes it."""
         self.end: Final[Future[None]] = Future()
         """Done once the wire is closed."""
         self._subscriber: threading.Thread | None = None
@@ -93,6 +101,26 @@ class FaultyWire:
         message = Message(self.node, dst, method, Part.REQUEST)
         if self._depart(message, size_bytes, partial(self._begin_late, call), partial(self._lose, call)):
             begin().add_done_callback(partial(self._answered, call))
+
+    def is_clear(self, dst: Node, method: str) -> bool:
+        request, reply = Message(self.node, dst, method, Part.REQUEST), Message(dst, self.node, method, Part.REPLY)
+        return self._transit.is_clear(request) and self._transit.is_clear(reply)
+
+    def receive(self, dst: Node, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+        self._bypassed.outcome(Message(self.node, dst, method, Part.REQUEST), self._rng, size_bytes)
+        if answer is None:  # a failure bypasses the rules
+            return True
+        reply = Message(dst, self.node, method, Part.REPLY)
+        if self._transit.is_clear(reply):
+            self._bypassed.outcome(reply, self._rng, len(answer))
+            return True
+        has_arrived: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        arrive, lost_ = partial(has_arrived.put, True), partial(has_arrived.put, False)
+        self._inbox.put(partial(self._reply, reply, len(answer), arrive, lost_))
+        try:
+            return has_arrived.get(timeout=max(0, until_s - time.monotonic()))
+        except queue.Empty:
+            return False
 
     def finish_sync(self, began_s: float) -> None:
         plan = self._transit.plan
@@ -107,6 +135,7 @@ class FaultyWire:
             if not self.closed:
                 self.end.set_result(None)
             self._changed.notify_all()
+        self._wake()
         for thread in (self._thread, self._subscriber):
             if thread not in (None, threading.current_thread()):
                 thread.join(CLOSE_S)
@@ -135,20 +164,21 @@ class FaultyWire:
         with self._changed:
             self._transit.set_rules(rules, monotonic_ms())
             self._changed.notify_all()
+        self._wake()
 
     def end_held(self, number: int, arrive: bool) -> None:
         with self._changed:
             self._transit.end_held(number, arrive, monotonic_ms())
-            self._changed.notify_all()
+        self._wake()
 
     def held(self) -> tuple[HeldCall, ...]:
         with self._changed:
             return self._transit.held()
 
     def counts(self) -> list[dict[str, int | str]]:
-        """Returns the counts of this node's calls and of their answers, as rows of `Plan.counts`."""
+        """Returns the counts of this node's calls and of their answers, as rows of `Plan.counts`, to be summed."""
         with self._changed:
-            return self._transit.plan.counts()
+            return self._transit.plan.counts() + self._bypassed.counts()
 
     def rule_counts(self) -> RuleCounts:
         with self._changed:
@@ -164,8 +194,12 @@ class FaultyWire:
                 return False
             at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_)
             if not at_once:
-                self._changed.notify_all()
+                self._wake()
             return at_once
+
+    def _wake(self) -> None:
+        if self._inbox.empty():
+            self._inbox.put(None)
 
     def _begin_late(self, call: _Call) -> None:
         """Delivers a delayed request, or a duplicate of it."""
@@ -186,9 +220,11 @@ class FaultyWire:
             self._end(call, future)
             return
         message = Message(call.dst, self.node, call.method, Part.REPLY)
-        end = partial(self._end, call, future)
-        if self._depart(message, size_of(future.result()), end, partial(self._lose, call)):
-            end()
+        self._reply(message, size_of(future.result()), partial(self._end, call, future), partial(self._lose, call))
+
+    def _reply(self, message: Message, size_bytes: int, arrive: Action, lost_: Action) -> None:
+        if self._depart(message, size_bytes, arrive, lost_):
+            arrive()
 
     def _end(self, call: _Call, future: Future[Any]) -> None:
         """Passes the outcome to the caller, at most once."""
@@ -206,11 +242,11 @@ class FaultyWire:
                 if self.closed:
                     return
                 due = self._transit.due(monotonic_ms())
-                if not due:
-                    next_ms = self._transit.next_ms
-                    self._changed.wait(
-                        IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - monotonic_ms()) / 1000)
-                    )
+                next_ms = self._transit.next_ms
+            wait_s = IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - monotonic_ms()) / 1000)
+            with contextlib.suppress(queue.Empty):
+                if work := self._inbox.get(timeout=0 if due else wait_s):
+                    due.append(work)
             for do in due:
                 try:
                     do()

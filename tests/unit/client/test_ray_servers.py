@@ -256,12 +256,19 @@ class TestSockets:
         assert (frame, row["dst"], row["outcome"], row["operations"]) == ("rpcs", SECOND, "ok", 1)
 
     @pytest.mark.usefixtures("near")
+    def test_a_direct_attempt_whose_answer_a_fault_withholds_is_recorded_as_dropped(self, servers: RayServers) -> None:
+        servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
+        servers._wire = mock.Mock(is_clear=lambda *_: True, receive=lambda *_: False)
+        assert servers.exchange(SECOND, "query", b"?", LONG_S) is None
+        assert recorder.record.call_args.args[1]["outcome"] == "dropped"
+
+    @pytest.mark.usefixtures("near")
     @pytest.mark.parametrize("obstacle", ["no socket", "faults", "another connection"])
     def test_a_direct_attempt_without_a_usable_socket_raises_not_sent(
         self, ray: FakeRay, servers: RayServers, obstacle: str
     ) -> None:
         if obstacle == "faults":
-            servers._wire = mock.Mock()
+            servers._wire = mock.Mock(is_clear=lambda *_: False)
         elif obstacle == "another connection":
             ray.connection = "second"
         with pytest.raises(NotSent):

@@ -290,6 +290,54 @@ class TestCounts:
         assert (requests["offered"], requests["size_bytes"], requests["dropped"]) == (2, 12, 1)
 
 
+class TestBypass:
+    """A client's fast path makes its call itself while no rule matches it, and reports the call afterwards."""
+
+    @staticmethod
+    def receive(wire: FaultyWire, answer: bytes | None = b"yes", timeout_s: float = DEADLINE_S) -> bool:
+        return wire.receive(THERE, "query", 7, answer, time.monotonic() + timeout_s)
+
+    @pytest.mark.parametrize("rule", [HOLD_REQUESTS, HOLD_REPLIES, LATE_REQUESTS, LOST_REPLIES, TWICE], ids=str)
+    def test_a_rule_for_either_leg_forbids_it_until_the_heal(self, wire: FaultyWire, rule: Rule) -> None:
+        wire.set_rules([rule])
+        assert not wire.is_clear(THERE, "query")
+        wire.set_rules(())
+        assert wire.is_clear(THERE, "query")
+
+    def test_unknown_rules_forbid_it_and_other_links_rules_do_not(self, wire: FaultyWire) -> None:
+        wire.wait_for_rules()
+        assert not wire.is_clear(THERE, "query")
+        wire.set_rules([Cut(src=HERE, dst=2), Cut(method="submit"), SlowDisk(node=THERE, sync_ms=30)])
+        assert wire.is_clear(THERE, "query")
+
+    def test_it_is_counted_without_the_wires_lock(self, wire: FaultyWire) -> None:
+        with ThreadPoolExecutor(1) as pool, wire._changed:
+            assert pool.submit(wire.is_clear, THERE, "query").result(DEADLINE_S)
+            assert pool.submit(self.receive, wire).result(DEADLINE_S)
+            assert pool.submit(self.receive, wire, None).result(DEADLINE_S)
+        counted = [(row["part"], row["untouched"], row["size_bytes"]) for row in wire.counts()]
+        assert counted == [("request", 2, 14), ("reply", 1, 3)]
+
+    @pytest.mark.parametrize(("rule", "column"), [(LATE_REPLIES, "delayed"), (LOST_REPLIES, "dropped")])
+    def test_a_rule_that_comes_during_the_call_applies_to_the_reply(
+        self, wire: FaultyWire, rule: Rule, column: str
+    ) -> None:
+        wire.set_rules([rule, LOST_REQUESTS])
+        assert self.receive(wire) == (column == "delayed")
+        reply, request = wire.counts()
+        assert (reply[column], request["untouched"], request["dropped"]) == (1, 1, 0)
+
+    def test_a_held_reply_waits_for_the_heal_but_not_beyond_the_callers_time(self, wire: FaultyWire) -> None:
+        wire.set_rules([HOLD_REPLIES])
+        assert not self.receive(wire, timeout_s=0.01)
+        with ThreadPoolExecutor(1) as pool:
+            receiving = pool.submit(self.receive, wire)
+            wait_for(lambda: len(wire.held()) == 2)
+            assert not receiving.done()
+            wire.set_rules(())
+            assert receiving.result(DEADLINE_S)
+
+
 class TestSeed:
     def test_the_same_seed_loses_the_same_calls(self, wire: FaultyWire) -> None:
         def lost(seed: str) -> list[bool]:
