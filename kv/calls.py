@@ -42,7 +42,7 @@ from raft_actors.client.operation_rows import Records
 from raft_actors.client.sender import SENT, GroupClient, Observe
 from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.errors import ClientClosed, RaftActorsError
 from raft_actors.kv import cpython
 from raft_actors.kv.errors import InvalidArgument, UseAio
@@ -500,7 +500,7 @@ def _is_from_a_wait(late: TimeoutError) -> bool:
 class _ThreadMailbox:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
-        self._items: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._items: TimedQueue[Any] = TimedQueue()
 
     def put(self, item: Any) -> None:
         self._items.put(item)
@@ -513,7 +513,7 @@ class _ThreadMailbox:
         if self.is_empty() and self._calls.can_release_cpu():
             until_s = self._calls.now_s() + timeout_s
             with contextlib.suppress(queue.Empty):
-                return self._items.get(timeout=_keep_cpu_s(timeout_s))
+                return self._items.get(_keep_cpu_s(timeout_s))
             self._calls.release_cpu(self, lambda: not self.is_empty(), until_s)
             timeout_s = max(0.0, until_s - self._calls.now_s())
         try:

@@ -2,6 +2,9 @@
 
 A member needs only the time, from a `Clock`. A client also waits and starts threads, so it has a `ClientRuntime`.
 Leases are timed by a second clock, which keeps running while the machine is suspended.
+
+Threads that wait for each other with a timeout use a `Wakeup` or a `TimedQueue`. A `queue.SimpleQueue` does not suit
+them: in Python 3.11, its `get` can wait far beyond its timeout.
 """
 
 from __future__ import annotations
@@ -14,10 +17,11 @@ import socket
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.system import clock_that_counts_sleep
@@ -64,6 +68,59 @@ class MonotonicClock:
     """The machine's monotonic clock."""
 
     now_ms = staticmethod(monotonic_ms)
+
+
+# -- waits between threads --------------------------------------------------------------------------------------------
+
+
+class Wakeup:
+    """Lets a thread sleep until another thread wakes it. After each wait, the thread must look for work."""
+
+    def __init__(self) -> None:
+        self._gate = threading.Lock()
+        """Unlocked while a wake-up is pending."""
+        self._gate.acquire()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Returns True once a wake-up is pending, or False after `timeout_s` seconds. None: no limit."""
+        return self._gate.acquire(True, -1 if timeout_s is None else max(0.0, timeout_s))
+
+    def wake(self) -> None:
+        """Ends the current wait, or else the next one. It is one step and never blocks, unlike `threading.Event.set`,
+        so a signal handler may call or interrupt it."""
+        if self._gate.locked():
+            try:
+                self._gate.release()
+            except RuntimeError:  # another thread was quicker
+                return
+
+
+class TimedQueue(Generic[T]):
+    """A first-in, first-out queue whose `put` never blocks. Thread-safe. Its user must bound its length."""
+
+    def __init__(self) -> None:
+        self._items: deque[T] = deque()
+        self._wakeup = Wakeup()
+
+    def put(self, item: T) -> None:
+        self._items.append(item)
+        self._wakeup.wake()
+
+    def empty(self) -> bool:
+        return not self._items
+
+    def get(self, timeout_s: float) -> T:
+        """Waits for the oldest item. Raises `queue.Empty` after `timeout_s` seconds."""
+        until_s = time.monotonic() + timeout_s
+        while self._items or self._wakeup.wait(until_s - time.monotonic()):
+            try:
+                item = self._items.popleft()
+            except IndexError:  # the wake-up was for an item that is already taken
+                continue
+            if self._items:
+                self._wakeup.wake()  # two puts can leave one wake-up, and another thread may wait too
+            return item
+        raise queue.Empty
 
 
 # -- a client's runtime -----------------------------------------------------------------------------------------------
@@ -139,9 +196,9 @@ class ClientRuntime:
         """Waits for the lock, and returns whether it was acquired. None: no limit."""
         return lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
-    def get(self, items: queue.SimpleQueue[T], timeout_s: float) -> T:
+    def get(self, items: TimedQueue[T], timeout_s: float) -> T:
         """Waits for an item. Raises `queue.Empty`."""
-        return items.get(timeout=timeout_s)
+        return items.get(timeout_s)
 
     def result(self, future: Future[T], timeout_s: float) -> T:
         """Waits for the future's result. Raises `TimeoutError`, or the future's exception."""
@@ -186,7 +243,7 @@ class _Thread:
     """The `Worker` of the real runtime."""
 
     def __init__(self, name: str, step: Step) -> None:
-        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeup = Wakeup()
         self._thread = threading.Thread(target=self._run, args=(step,), name=name, daemon=True)
         self._thread.start()
 
@@ -195,8 +252,7 @@ class _Thread:
         return threading.current_thread() is self._thread
 
     def wake(self) -> None:
-        if self._wakeup.empty():
-            self._wakeup.put(None)
+        self._wakeup.wake()
 
     def join(self, timeout_s: float) -> None:
         if not self.is_current:
@@ -204,7 +260,4 @@ class _Thread:
 
     def _run(self, step: Step) -> None:
         while (wait_s := step()) is not None:
-            try:
-                self._wakeup.get(timeout=wait_s)
-            except queue.Empty:
-                continue
+            self._wakeup.wait(wait_s)

@@ -247,11 +247,12 @@ class RayServers:
         until_s = time.monotonic() + timeout_s
         record = self._records.begin(member_id, method, len(data), operations=1)
         answer = (server.link or server.relay).exchange(IpcKind[method.upper()], data, timeout_s)
-        if not self._wire.receive(dst, method, len(data), answer, until_s):
-            record("dropped")
-            return None
-        record("unavailable" if answer is None else "ok")
-        return answer
+        is_withheld = not self._wire.receive(dst, method, len(data), answer, until_s)
+        if answer is not None and not is_withheld:
+            record("ok")
+            return answer
+        record("late" if time.monotonic() >= until_s else "dropped" if is_withheld else "unavailable")
+        return None
 
     def close(self) -> None:
         self._closed = True

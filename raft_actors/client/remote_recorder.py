@@ -18,7 +18,6 @@ import contextlib
 import logging
 import math
 import os
-import queue
 import secrets
 import threading
 import time
@@ -29,6 +28,7 @@ from weakref import WeakSet, ref
 from ray.exceptions import ActorDiedError, RayError
 
 from raft_actors.client.shared_client import close_at_exit
+from raft_actors.clock import Wakeup
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.disconnecting import before_disconnect
@@ -93,8 +93,7 @@ class RemoteRecorder:
         self._next_sent = threading.Event()
         """Set when the thread has ended its next round."""
         self._sending = threading.Lock()
-        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
-        """Not an `Event`: a signal handler that records a row could deadlock on the event's lock."""
+        self._wakeup = Wakeup()
         self._stop = threading.Event()
         self._is_driver = False
         self._stall_watcher = threading.Thread(target=self._record_stalls, name="record stalls", daemon=True)
@@ -126,8 +125,8 @@ class RemoteRecorder:
         if row.get("t_intended") is not None:
             self._is_driver = True
         # Send the first row after a pause at once: this process may be killed any time.
-        if not self._more_may_come and self._wakeup.empty():
-            self._wakeup.put(None)
+        if not self._more_may_come:
+            self._wakeup.wake()
 
     def _compare(self, *, first: bool = False) -> None:
         """Corrects the clock; the drift since the last comparison adds to its error bound."""
@@ -145,7 +144,7 @@ class RemoteRecorder:
     def send_now(self, timeout_s: float) -> bool:
         """Has the thread send the buffered rows. Returns whether it has done so within `timeout_s` seconds."""
         sent = self._next_sent
-        self._wakeup.put(None)
+        self._wakeup.wake()
         return not self.closed and sent.wait(timeout_s)
 
     def _send(self, *, is_last: bool) -> None:
@@ -178,7 +177,7 @@ class RemoteRecorder:
     def close(self) -> None:
         """Sends the buffered rows and stops the thread."""
         self._stop.set()
-        self._wakeup.put(None)
+        self._wakeup.wake()
         self._thread.join(SEND_TIMEOUT_S)
         self.flush()
 
@@ -198,8 +197,7 @@ class RemoteRecorder:
 
     def _send_for_ever(self) -> None:
         while not self._stop.is_set():
-            with contextlib.suppress(queue.Empty):
-                self._wakeup.get(timeout=SEND_INTERVAL_S)
+            self._wakeup.wait(SEND_INTERVAL_S)
             if self._is_driver and self._stall_watcher.ident is None:
                 self._stall_watcher.start()
             sent, self._next_sent = self._next_sent, threading.Event()

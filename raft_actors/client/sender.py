@@ -70,7 +70,7 @@ from raft_actors.client.operation import (
     Result,
 )
 from raft_actors.client.timeouts import finite_s
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, NoQuorum, OperationError
 from raft_actors.network.actors import head_failure
@@ -428,7 +428,7 @@ class GroupClient:
         try:
             return self.servers.exchange(attempt.member_id, method, data, timeout_s)
         except NotSent:  # a user's thread must not call Ray here, so the sender thread makes the call
-            answers: queue.SimpleQueue[bytes | NotSent | None] = queue.SimpleQueue()
+            answers: TimedQueue[bytes | NotSent | None] = TimedQueue()
         self._put(_Call(attempt.member_id, method, data, answers.put, partial(answers.put, NotSent()), 1))
         try:
             return self.runtime.get(answers, timeout_s)

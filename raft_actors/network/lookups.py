@@ -8,15 +8,14 @@ thread of their own, and no message waits for one.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
-import queue
 import threading
 import time
 from collections.abc import Callable
 from typing import Final
 
+from raft_actors.clock import Wakeup
 from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
@@ -46,7 +45,7 @@ class Lookups:
         self._look_up = look_up
         self._pauses_s = pauses_s
         self._meanwhile = meanwhile
-        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeup = Wakeup()
         self._is_requested = False
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -62,7 +61,7 @@ class Lookups:
 
     def wake(self) -> None:
         """Call `meanwhile` now."""
-        self._wakeup.put(None)
+        self._wakeup.wake()
 
     def close(self, timeout_s: float) -> None:
         """Stop the thread, and wait at most `timeout_s` seconds for it. A hanging look-up delays its end."""
@@ -85,8 +84,7 @@ class Lookups:
                 pause_s = backoff.pause
             due_s = refreshed_s + pause_s
             if now_s < due_s:
-                with contextlib.suppress(queue.Empty):
-                    self._wakeup.get(timeout=max(0.0, min(due_s, self._meanwhile(now_s)) - now_s))
+                self._wakeup.wait(min(due_s, self._meanwhile(now_s)) - now_s)
                 continue
             self._is_requested = False  # before the look-up: a request during it brings another one
             try:

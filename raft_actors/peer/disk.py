@@ -126,7 +126,7 @@ class Disk:
         try:
             while not stop.is_set():
                 try:
-                    order = self._queues.files.get(timeout=max(0.0, sweep_at_s - time.monotonic()))
+                    order = self._queues.files.get(sweep_at_s - time.monotonic())
                 except queue.Empty:
                     self._snapshot_reader.sweep()
                     sweep_at_s = time.monotonic() + SWEEP_S

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from raft_actors.clock import TimedQueue, Wakeup
 from raft_actors.core.effects import Answer, Compact, Persist
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.core.messages import (
@@ -37,14 +38,14 @@ from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.state_hash import HASH_REPORT, HashReport
 from raft_actors.peer.timers import PeerTimers
-from raft_actors.peer.work_queues import Inbox, Sleep, WorkQueue
+from raft_actors.peer.work_queues import Inbox, WorkQueue
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CodecError
 from raft_actors.protocol.peer_messages import Join, decode_envelope, encode_envelope, encode_join
 from raft_actors.protocol.slices import SLICE, SLICE_REQUEST, SliceRequest
 
-Mailbox: TypeAlias = "queue.SimpleQueue[Any]"
+Mailbox: TypeAlias = TimedQueue[Any]
 """Takes one value to a waiting thread, at a tenth of the cost of a future."""
 
 
@@ -66,7 +67,7 @@ class PendingReplies:
 
     def begin(self, *, deadline_ms: int | None = None) -> tuple[int, Mailbox]:
         """Returns a new number, and the mailbox in which its value will arrive. Pass both to `wait`."""
-        mailbox: Mailbox = queue.SimpleQueue()
+        mailbox: Mailbox = TimedQueue()
         return self.register(mailbox.put, deadline_ms=deadline_ms), mailbox
 
     def register(self, resolved: Callable[[Any], None], *, deadline_ms: int | None = None) -> int:
@@ -112,7 +113,7 @@ class PendingReplies:
 def result(mailbox: Mailbox, timeout_ms: int) -> Any:
     """The value, or None when there is none within `timeout_ms`."""
     try:
-        return mailbox.get(timeout=max(0, timeout_ms) / 1000)
+        return mailbox.get(timeout_ms / 1000)
     except queue.Empty:
         return None
 
@@ -144,15 +145,15 @@ class Queues:
         self.inbox = Inbox(lambda failure: on_failure(ENGINE_DAEMON, failure), self.wake_disk)
         self.writes: deque[Persist | Compact] = deque()
         """Pending writes, for the thread that holds the disk's mutex (disk.py)."""
-        self.disk = Sleep()
+        self.disk = Wakeup()
         """The disk daemon sleeps on this."""
-        self.files: queue.SimpleQueue[FileOrder | None] = queue.SimpleQueue()
+        self.files: TimedQueue[FileOrder | None] = TimedQueue()
         """Orders for the snapshot daemon; None only wakes it."""
         self.calls = WorkQueue("sync log entries", self.inbox, on_failure)
         """Calls to other peers, made by the sync log entries daemon."""
         self.applies = WorkQueue("apply command", self.inbox, on_failure)
         """Messages to the application, sent by the apply command daemon."""
-        self.uploader = Sleep()
+        self.uploader = Wakeup()
         """The uploader sleeps on this."""
         self.timers = threading.Condition()
         """Notified when the election deadline or the role changes."""

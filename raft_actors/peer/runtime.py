@@ -24,14 +24,13 @@ in the same step or a later one. Nothing waits for ever.
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, TypedDict, TypeVar
 
-from raft_actors.clock import Clock, MonotonicClock
+from raft_actors.clock import Clock, MonotonicClock, TimedQueue
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import Answer
 from raft_actors.core.entries import Genesis
@@ -399,7 +398,7 @@ class Runtime:
 
     def query(self, question: Callable[[PeerEngine], object], timeout_ms: int) -> object | None:
         """Run `question` on the engine on the engine thread. Returns its result, or None on timeout."""
-        mailbox: Mailbox = queue.SimpleQueue()
+        mailbox: Mailbox = TimedQueue()
         self._queues.inbox.put(lambda engine: mailbox.put(question(engine)))
         answer: object | None = result(mailbox, timeout_ms)
         return answer

@@ -35,6 +35,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+from raft_actors.clock import Wakeup
 from raft_actors.errors import DaemonFailed
 from raft_actors.peer.engine import PeerEngine
 
@@ -42,30 +43,7 @@ Job: TypeAlias = Callable[[PeerEngine], None]
 Work: TypeAlias = Callable[[], None]
 
 
-class Sleep:
-    """Lets one thread sleep until any other thread wakes it."""
-
-    def __init__(self) -> None:
-        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._woken = False
-        """Whether a wake-up is pending, which makes another redundant."""
-
-    def wait(self, timeout_s: float | None) -> None:
-        """Sleep until `wake` is called or `timeout_s` passes. Returns at once if a wake-up is already pending."""
-        try:
-            self._wakeups.get(timeout=timeout_s)
-        except queue.Empty:
-            return
-        self._woken = False  # reset before the caller checks for work, so that later work wakes it again
-
-    def wake(self) -> None:
-        """Interrupt the current `wait`, or the next one if no thread is waiting. Never blocks."""
-        if not self._woken:
-            self._woken = True
-            self._wakeups.put(None)
-
-
-class Inbox(Sleep):
+class Inbox(Wakeup):
     """Runs jobs in order of arrival. No job runs before `begin`, after `close`, or after a job has failed.
 
     The engine daemon sleeps in `wait`, which returns when another thread has left a job for the daemon.
@@ -173,7 +151,7 @@ class WorkQueue:
         self.name = name
         self._inbox = inbox
         self._on_failure = on_failure
-        self._jobs: queue.SimpleQueue[Work] = queue.SimpleQueue()
+        self._jobs = queue.SimpleQueue[Work]()  # noqa: TID251 - no wait has a timeout
         self._unfinished = 0
         """Number of jobs that are queued for the daemon, or that the daemon is running."""
         self._lock = threading.Lock()

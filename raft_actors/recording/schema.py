@@ -219,7 +219,8 @@ RPCS: Final = FrameSchema(
         _number("latency_ms", "until its reply, or until it was known that there is none", "ms"),
         Column(
             "outcome",
-            "late: a member's call was answered after `rpc_deadline_ms` (ok in a run of format 12 or lower); "
+            "late: a member's call was answered after `rpc_deadline_ms` (ok in a run of format 12 or lower), "
+            "or a blocking caller stopped waiting for its first attempt, so that `latency_ms` is a lower bound; "
             "dropped: lost by an injected fault; unavailable: Ray told that it failed. One without an end has no row",
             required=True,
             values=("ok", "late", "dropped", "unavailable"),

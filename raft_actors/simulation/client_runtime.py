@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -11,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 
-from raft_actors.clock import ClientRuntime, Step, Worker
+from raft_actors.clock import ClientRuntime, Step, TimedQueue, Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, UnsupportedEnvironment
 from raft_actors.kv import cpython
@@ -83,9 +82,9 @@ class SimulatedRuntime(ClientRuntime):
         self.wait_until(lambda: not lock.locked(), timeout_s)
         return lock.acquire(blocking=False)
 
-    def get(self, items: queue.SimpleQueue[T], timeout_s: float) -> T:
-        self.wait_until(items.qsize, timeout_s)
-        return items.get_nowait()
+    def get(self, items: TimedQueue[T], timeout_s: float) -> T:
+        self.wait_until(lambda: not items.empty(), timeout_s)
+        return items.get(0)
 
     def result(self, future: Future[T], timeout_s: float) -> T:
         self.wait_until(future.done, timeout_s)

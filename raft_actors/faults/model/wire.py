@@ -1,6 +1,6 @@
 """Applies injected network faults to the outgoing Ray calls of one process, in a group started with `faults=True`.
 
-Raft peers and clients send each call through a `Wire` (network/actors.py). `FaultyWire` drops, delays, duplicates or
+Raft peers and clients send their calls through a `Wire` (network/actors.py). `FaultyWire` drops, delays, duplicates or
 holds the request and the reply, and has a thread that makes the late deliveries. A second thread (`_Subscriber`) gets
 the rules from the *injector*, the actor that `raft_actors.faults` controls. A *node* is here a member or a labelled
 client. A peer's wire also makes the syncs of a slow disk wait, because it has the rules.
@@ -32,6 +32,7 @@ import queue
 import secrets
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import ActorDiedError, RayError
 
-from raft_actors.clock import monotonic_ms
+from raft_actors.clock import TimedQueue, Wakeup, monotonic_ms
 from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
@@ -88,8 +89,9 @@ class FaultyWire:
         self._bypassed = Plan()
         """Has no rules, and only counts the messages that bypassed `send`."""
         self._changed = threading.Condition()
-        self._inbox: queue.SimpleQueue[Action | None] = queue.SimpleQueue()
-        """Work for the wire's thread; None only wakes it."""
+        self._handed_over: deque[Action] = deque()
+        """Work for the wire's thread from a caller that must take no lock."""
+        self._wakeup = Wakeup()
         self.end: Final[Future[None]] = Future()
         """Done once the wire is closed."""
         self._subscriber: threading.Thread | None = None
@@ -114,11 +116,12 @@ class FaultyWire:
         if self._transit.is_clear(reply):
             self._bypassed.outcome(reply, self._rng, len(answer))
             return True
-        has_arrived: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        has_arrived: TimedQueue[bool] = TimedQueue()
         arrive, lost_ = partial(has_arrived.put, True), partial(has_arrived.put, False)
-        self._inbox.put(partial(self._reply, reply, len(answer), arrive, lost_))
+        self._handed_over.append(partial(self._reply, reply, len(answer), arrive, lost_))
+        self._wakeup.wake()
         try:
-            return has_arrived.get(timeout=max(0, until_s - time.monotonic()))
+            return has_arrived.get(until_s - time.monotonic())
         except queue.Empty:
             return False
 
@@ -135,7 +138,7 @@ class FaultyWire:
             if not self.closed:
                 self.end.set_result(None)
             self._changed.notify_all()
-        self._wake()
+        self._wakeup.wake()
         for thread in (self._thread, self._subscriber):
             if thread not in (None, threading.current_thread()):
                 thread.join(CLOSE_S)
@@ -164,12 +167,12 @@ class FaultyWire:
         with self._changed:
             self._transit.set_rules(rules, monotonic_ms())
             self._changed.notify_all()
-        self._wake()
+        self._wakeup.wake()
 
     def end_held(self, number: int, arrive: bool) -> None:
         with self._changed:
             self._transit.end_held(number, arrive, monotonic_ms())
-        self._wake()
+        self._wakeup.wake()
 
     def held(self) -> tuple[HeldCall, ...]:
         with self._changed:
@@ -194,12 +197,8 @@ class FaultyWire:
                 return False
             at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_)
             if not at_once:
-                self._wake()
+                self._wakeup.wake()
             return at_once
-
-    def _wake(self) -> None:
-        if self._inbox.empty():
-            self._inbox.put(None)
 
     def _begin_late(self, call: _Call) -> None:
         """Delivers a delayed request, or a duplicate of it."""
@@ -243,10 +242,10 @@ class FaultyWire:
                     return
                 due = self._transit.due(monotonic_ms())
                 next_ms = self._transit.next_ms
-            wait_s = IDLE_S if next_ms is None else min(IDLE_S, max(0, next_ms - monotonic_ms()) / 1000)
-            with contextlib.suppress(queue.Empty):
-                if work := self._inbox.get(timeout=0 if due else wait_s):
-                    due.append(work)
+            while self._handed_over:
+                due.append(self._handed_over.popleft())
+            if not due:
+                self._wakeup.wait(IDLE_S if next_ms is None else min(IDLE_S, (next_ms - monotonic_ms()) / 1000))
             for do in due:
                 try:
                     do()

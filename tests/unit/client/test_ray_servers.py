@@ -256,11 +256,21 @@ class TestSockets:
         assert (frame, row["dst"], row["outcome"], row["operations"]) == ("rpcs", SECOND, "ok", 1)
 
     @pytest.mark.usefixtures("near")
-    def test_a_direct_attempt_whose_answer_a_fault_withholds_is_recorded_as_dropped(self, servers: RayServers) -> None:
+    @pytest.mark.parametrize(("timeout_s", "outcome"), [(LONG_S, "dropped"), (0, "late")])
+    def test_a_withheld_answer_is_recorded(self, servers: RayServers, timeout_s: float, outcome: str) -> None:
         servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
         servers._wire = mock.Mock(is_clear=lambda *_: True, receive=lambda *_: False)
-        assert servers.exchange(SECOND, "query", b"?", LONG_S) is None
-        assert recorder.record.call_args.args[1]["outcome"] == "dropped"
+        assert servers.exchange(SECOND, "query", b"?", timeout_s) is None
+        assert recorder.record.call_args.args[1]["outcome"] == outcome
+
+    @pytest.mark.parametrize(("timeout_s", "outcome"), [(LONG_S, "unavailable"), (0, "late")])
+    def test_a_slow_server_is_not_recorded_as_a_failed_one(
+        self, servers: RayServers, near: Any, timeout_s: float, outcome: str
+    ) -> None:
+        servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
+        near.link.exchange = lambda *_: None
+        assert servers.exchange(SECOND, "query", b"?", timeout_s) is None
+        assert recorder.record.call_args.args[1]["outcome"] == outcome
 
     @pytest.mark.usefixtures("near")
     @pytest.mark.parametrize("obstacle", ["no socket", "faults", "another connection"])

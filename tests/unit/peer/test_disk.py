@@ -288,7 +288,7 @@ class TestWritingInTheCallersThread:
         )
         assert runtime.receive(encode_envelope(pre_vote)) is not None
         assert len(runtime._queues.writes) == 1
-        assert runtime._queues.disk._woken
+        assert runtime._queues.disk.wait(0)
 
     def test_an_idle_log_is_marked_on_time_even_if_the_daemon_woke_just_before(self) -> None:
         storage = BlockingStorage()

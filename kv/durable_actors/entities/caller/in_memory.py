@@ -71,12 +71,12 @@ class LocalStream:
 
     def __init__(self, call: Future[Any]) -> None:
         self._completed = LocalAnswer(call)
-        items = queue.SimpleQueue[object]()  # the callback below must not hold `self`, which would be a cycle
+        items = queue.SimpleQueue[object]()  # noqa: TID251 - no wait has a timeout
         self._items = items
         self._has_ended = False
         self.count = 0
         """The number of items that were added. A retry skips that many (`MemoryActor._run`)."""
-        call.add_done_callback(lambda _: items.put(_END_OF_STREAM))
+        call.add_done_callback(lambda _: items.put(_END_OF_STREAM))  # `self` here would be a cycle
 
     def add(self, item: object) -> None:
         self.count += 1

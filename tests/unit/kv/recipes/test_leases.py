@@ -10,12 +10,10 @@ from __future__ import annotations
 import asyncio
 import os
 import pickle
-import queue
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -217,12 +215,12 @@ class TestTheRenewalThread:
     ) -> None:
         """A Python without `sem_clockwait` times a wait for a queue or a lock by the wall clock."""
 
-        class LateQueue(queue.SimpleQueue[None]):
-            def get(self, block: bool = True, timeout: float | None = None) -> None:
-                return super().get(block, 3600)
+        class LateWakeup(clock.Wakeup):
+            def wait(self, timeout_s: float | None) -> bool:
+                return super().wait(3600)
 
-        store.get("a")  # starts the sender thread, with a real queue
-        monkeypatch.setattr(clock, "queue", SimpleNamespace(SimpleQueue=LateQueue, Empty=queue.Empty))
+        store.get("a")  # starts the sender thread, whose waits end on time
+        monkeypatch.setattr(clock, "Wakeup", LateWakeup)
         monkeypatch.setattr(renewal, "POLL_S", 0.001)
         checks = threading.Semaphore(0)
         monkeypatch.setattr(renewer, "renew_due", checks.release)
