@@ -2,9 +2,10 @@
 
 All other files of this package use the store's public names, and those in `__all__` below. For example, a commit in a
 full store may have to exceed the store's quota (use the *overdraft*), and `Client.commit` has no argument for that. So
-a change inside the store concerns durable actors only if it concerns this file.
+a change of the store's logic concerns durable actors only if it concerns this file.
 
-The contract "durable-door" in .importlinter keeps it so, and tests/repository/rules.py does for private members.
+The contract "durable-door" in .importlinter keeps it so, and tests/repository/rules.py does for private members. The
+contract also lists what any file may import: helpers for time, Ray and recording, and the command line's modules.
 """
 
 from __future__ import annotations

@@ -492,11 +492,6 @@ def is_rays_name(name: str) -> bool:
     return name.startswith("__ray_")
 
 
-def is_rays_function(function: object) -> bool:
-    """Whether Ray itself has sent this function to an actor, as it does for a compiled graph."""
-    return str(getattr(function, "__module__", "")).startswith("ray.")
-
-
 # -- Ray Serve ---------------------------------------------------------------------------------------------------------
 
 TASK_CONSUMERS: Final = Ability(

@@ -60,7 +60,6 @@ from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.durable_actors.write_behind import confirmation
 from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
-from raft_actors.network import ray_internals
 
 RAYS_CLASS: Final = "_kv_durable_rays_class"
 """The attribute of a facade's class that holds Ray's subclass."""
@@ -282,7 +281,7 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
     @functools.wraps(ray_call)
     async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         sent_function = args[0] if args else None
-        if has_state(self) and not ray_internals.is_rays_function(sent_function):
+        if has_state(self) and not _is_rays_function(sent_function):
             return await in_own_thread(functools.partial(as_one_call, self, *args, **kwargs))
         await before_direct_changes(self, Suspending())
         try:
@@ -329,3 +328,8 @@ async def before_direct_changes(facade: object, waiter: CallWaiter) -> None:
     instance = INSTANCES.get(id(facade))
     if isinstance(instance, WriteBehindInstance):
         await instance.commit_answered(waiter)
+
+
+def _is_rays_function(function: object) -> bool:
+    """Whether Ray itself has sent this function to an actor, as it does for a compiled graph."""
+    return str(getattr(function, "__module__", "")).startswith("ray.")
