@@ -135,8 +135,8 @@ class TestPendingReplies:
         before = waiting.begin(deadline_ms=100)
         waiting.end_all()
         after = waiting.begin()
-        assert before[1].get_nowait() is None
-        assert after[1].get_nowait() is None
+        assert before[1].get(0) is None
+        assert after[1].get(0) is None
         assert waiting.take_overdue(10**9) == []
 
 
