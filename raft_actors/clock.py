@@ -112,7 +112,8 @@ class TimedQueue(Generic[T]):
     def get(self, timeout_s: float) -> T:
         """Waits for the oldest item. Raises `queue.Empty` after `timeout_s` seconds."""
         until_s = time.monotonic() + timeout_s
-        while self._items or self._wakeup.wait(until_s - time.monotonic()):
+        # A wait that a signal handler has prolonged reports a timeout, even if an item came in time.
+        while self._items or self._wakeup.wait(until_s - time.monotonic()) or self._items:
             try:
                 item = self._items.popleft()
             except IndexError:  # the wake-up was for an item that is already taken
