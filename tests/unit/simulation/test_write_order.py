@@ -30,6 +30,18 @@ def connected(sim: Simulation[kv.Client]) -> kv.Client:
     return store
 
 
+def test_a_lease_is_renewed_while_writes_with_that_lease_are_held_back(sim: Simulation[kv.Client]) -> None:
+    store = sim.connect("writer", timeout_s=60)
+    lease = store.lease(ttl_s=5)
+    store.put("owner", "writer", lease=lease)
+    sim.faults.delay((300, 300), src="writer")
+    began_s = sim.now_s
+    pairs = [(store.aio.put("a", 0, lease=lease), store.aio.delete("a")) for _ in range(15)]
+    sim.gather(*(write for pair in pairs for write in pair))
+    assert sim.now_s - began_s > 8
+    assert store.get("owner") == "writer"
+
+
 def test_a_blocking_put_follows_a_submitted_one(sim: Simulation[kv.Client]) -> None:
     store = connected(sim)
     for number in range(ROUNDS):
