@@ -239,18 +239,10 @@ class ClientEngine:
         else:
             self._timeouts.ran_out()
             self._route.suspect(call.member_id, now_ms)
-            self._end_patience(call.member_id, now_ms)
         if call.batch is not None:
             self._pending[call.kind].retry(call.batch)
         if call.is_direct:  # the caller may never report back, and the call would stay open forever
             self.answered(call.number, None, now_ms)
-
-    def _end_patience(self, member_id: MemberId, now_ms: int) -> None:
-        """Time out all calls to a busy server that has let one time out. Otherwise each would wait as long again."""
-        if self._paces[member_id].is_busy:
-            for call in self._calls.values():
-                if call.member_id == member_id:
-                    call.patient_until_ms = min(call.patient_until_ms, now_ms)
 
     def next_tick_ms(self, now_ms: int) -> int | None:
         """Returns when `tick` is next due if nothing else happens; None: no tick is needed.

@@ -77,17 +77,6 @@ class TestBusyServer:
         rig.pass_time(2 * rig.limits.call_ms + SOON_MS)
         assert number in rig.outcomes
 
-    def test_a_silent_leader_gets_the_long_timeout_once_and_not_for_each_call(self) -> None:
-        rig = answer_after(Rig().connected(), *[5] * 8, 3_000)
-        rig.group.elect(1)
-        rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
-        rig.submit(timeout_ms=5_000)
-        rig.pass_time(5_000)
-        number = rig.submit(timeout_ms=5_000)
-        rig.pass_time(1_000 + SOON_MS)
-        assert number in rig.outcomes
-        assert rig.report(number).server == 1
-
     def test_a_slow_answer_extends_the_calls_that_are_open(self) -> None:
         rig = answer_after(Rig().connected())
         for _ in range(2):
