@@ -38,8 +38,7 @@ def defaults_of(cls: type) -> Defaults:
 def _may_supply_dropped_fields(cls: type) -> bool:
     """Whether the class defines both `__getstate__` and `__getattr__`. The former may drop a cached field that the
     latter builds again, and with a default in that field, `__getattr__` would not be called."""
-    names = {name for base in cls.__mro__[:-1] for name in vars(base)}
-    return {"__getstate__", "__getattr__"} <= names
+    return all(any(name in vars(base) for base in cls.__mro__[:-1]) for name in ("__getstate__", "__getattr__"))
 
 
 def add_defaults(objects: Iterable[Any], defaults: dict[int, Defaults]) -> bool:

@@ -234,7 +234,7 @@ def _reduce_exception(error: BaseException) -> Any:
         return NotImplemented
     attributes = {"args": error.args, **vars(error)}
     for base in kind.__mro__[:-2]:  # without `BaseException` and `object`
-        for name, member in vars(base).items():  # slots, and fields such as OSError.errno
+        for name, member in vars(base).copy().items():  # slots, and fields such as OSError.errno
             is_field = type(member) is MemberDescriptorType and (base, name) != (AttributeError, "obj")
             if is_field and hasattr(error, name):
                 value = getattr(error, name)

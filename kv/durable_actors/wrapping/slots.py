@@ -53,7 +53,7 @@ def _slots_of(cls: type) -> dict[str, MemberDescriptorType]:
     """Returns the slots of the class and its bases, except those that a subclass has overridden."""
     slots = {}
     for base in cls.__mro__:
-        for name, member in vars(base).items():
+        for name, member in vars(base).copy().items():
             if type(member) is MemberDescriptorType and inspect.getattr_static(cls, name) is member:
                 slots[name] = member
     return slots

@@ -131,7 +131,7 @@ def _copy_signatures(cls: type) -> None:
 
     In a plain actor, the method itself has that attribute, and libraries such as python-statemachine rely on it."""
     for base in cls.__mro__:
-        for member in vars(base).values():
+        for member in vars(base).copy().values():
             if inspect.isfunction(member) and hasattr(member, WRAPPED):
                 signature = getattr(inspect.unwrap(member), "__signature__", None)
                 if signature is not None:

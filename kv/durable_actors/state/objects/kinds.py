@@ -199,7 +199,7 @@ def _is_frozen_struct(cls: type) -> bool:
     if options is None or not (options.frozen and options.eq):
         return False
     for base in cls.__mro__:
-        if any(isinstance(member, cached_property) for member in vars(base).values()):
+        if any(isinstance(member, cached_property) for member in vars(base).copy().values()):
             return False
     return cls.__new__ is object.__new__  # a base class such as list has contents beside the fields
 

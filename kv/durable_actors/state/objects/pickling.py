@@ -300,7 +300,8 @@ class StateCodec:
             if any(part is self.actor for part in cpython.written_by(dump.pickler)):
                 reason += _PLACEHOLDER_HINT
             in_hash = any(frame.f_code.co_name == "__hash__" for frame, _ in traceback.walk_tb(failure.__traceback__))
-            raise Unsaveable(len(loaded), Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
+            position = min(len(loaded), len(dump.pickles) - 1)  # a load can also fail after its last value
+            raise Unsaveable(position, Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
 
     def encode(self, value: Any, *, is_state: bool = True) -> bytes:
         """Encodes a value on its own, such as a call's result. Raises `Unsaveable`."""

@@ -16,6 +16,7 @@ import queue
 import re
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -23,9 +24,10 @@ import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -36,6 +38,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.start import holders
 from raft_actors.kv.durable_actors.state.objects import kinds
+from raft_actors.kv.pickling import pickles
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
@@ -780,3 +783,48 @@ def test_the_table_of_kinds_finds_each_class_of_ours() -> None:
     ours = [(module, name) for _, module, names in kinds._ROWS if "raft_actors" in module for name in names.split()]
     assert ours
     assert all(hasattr(importlib.import_module(module), name.removesuffix("+")) for module, name in ours)
+
+
+@dataclass(frozen=True)
+class Limit:
+    most: int = 1
+
+
+class Rejection(Exception):
+    pass
+
+
+@pytest.mark.long
+def test_another_thread_may_give_a_class_an_attribute_at_any_line() -> None:
+    """Python itself does that, when it first saves an instance: it caches the names of the slots in the class."""
+
+    class Owner:
+        def __init__(self) -> None:
+            self.limits, self.rejection = [Limit(number) for number in range(300)], Rejection("full")
+
+        def add(self) -> int:
+            self.limits.append(Limit())
+            return len(self.limits)
+
+    def change_classes(frame: FrameType, event: str, _: object) -> Any:
+        if event == "line":
+            for cls in (Limit, Rejection, Owner):
+                if "__cached__" in vars(cls):
+                    delattr(cls, "__cached__")
+                else:
+                    cls.__cached__ = None  # type: ignore[union-attr]
+        return change_classes if frame.f_globals["__name__"].startswith("raft_actors.") else None
+
+    durable, earlier = kv.durable(Owner), sys.gettrace()
+    sys.settrace(change_classes)
+    try:
+        counts = [durable().add(), durable().add()]
+    finally:
+        sys.settrace(earlier)
+    assert counts == [301, 302]
+
+
+def test_a_trial_that_fails_after_the_last_value_names_an_attribute() -> None:
+    failing = patch.object(pickles._Load, "complete", side_effect=RuntimeError("no default"))
+    with failing, pytest.raises(kv.errors.TypeMismatch, match=r"Subject\.limit cannot be saved .*no default"):
+        start(lambda _: {"limit": Limit()})

@@ -171,7 +171,7 @@ def _fields_of(structs: list[Any]) -> list[list[Any]]:
     cls = type(structs[0])
     slots = []
     for base in cls.__mro__:
-        slots += [name for name, member in vars(base).items() if type(member) is MemberDescriptorType]
+        slots += [name for name, member in vars(base).copy().items() if type(member) is MemberDescriptorType]
     # The `map` calls `getattr(struct, name, None)` for each struct, without a loop in Python.
     columns = [list(map(getattr, structs, repeat(name), repeat(None))) for name in slots]
     if cls.__dictoffset__:  # the objects have a `__dict__`
