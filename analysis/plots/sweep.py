@@ -81,7 +81,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
         run: A run, from `load_run`; or its `ops`, or those of several runs from `concat`.
         parameter: A numeric parameter in `summary(run, by="fault")`, such as "drop_request", "delay_ms_max" or
             "step_rate"; or a numeric key of `concat`. By default the one that has the most different values within a
-            series, or else the first key with several values.
+            series, or else the first key with several values, or else the run's only parameter.
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
@@ -89,7 +89,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
 
     Raises:
         ConfigError: `run` is neither a run nor a frame. Or no operation met a fault with such a parameter. Or the run
-            varies nothing, and no `parameter` is given.
+            has several parameters and varies none, and no `parameter` is given.
     """
     runs = list(_summarised_runs(run))
     parameter = _chosen_parameter(runs, parameter)
@@ -158,7 +158,8 @@ def _chosen_parameter(runs: Sequence[_SummarisedRun], given: str | None) -> str:
             "that `mark_step` has given one"
         )
     varied = chain((_most_varied(each.sets) for each in runs), (name for name in keys if keys[name].nunique() > 1))
-    if (parameter := given or next(filter(None, varied), None)) is None:
+    only_choice = choices[0] if len(choices) == 1 else None
+    if (parameter := given or next(filter(None, varied), only_choice)) is None:
         raise ConfigError(
             f"this run is no sweep, because no fault or step has two values of a parameter: pass one of {choices} as "
             "`parameter`, or compare the faults with `plot_tail(run, by='fault')`"

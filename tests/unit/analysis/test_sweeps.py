@@ -216,6 +216,13 @@ class TestTheFigure:
             analysis.plot_sweep(run)
         analysis.plot_tail(run, by="fault")  # as the error advises
 
+    def test_the_only_parameter_need_not_be_named(self) -> None:
+        run = run_of(steady(0, 10), faults=[network_fault(5, None, Plan().drop(request=0.05), "*->*")])
+        given = analysis.plot_sweep(run, "drop_request")
+        chosen = analysis.plot_sweep(run)
+        assert [list(line.get_xdata()) for line in chosen.lines] == [list(line.get_xdata()) for line in given.lines]
+        assert list(chosen.lines[0].get_xdata()) == [0, 0.05]
+
     def test_overlapping_faults_are_shaded_once(self) -> None:
         faults = [*(fault(1 + number / 10, 5, "delay") for number in range(20)), fault(4, 6, "isolate")]
         axes = analysis.plot_latency(run_of([op(1, 5)], faults=faults))
