@@ -7,11 +7,12 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tests.support.repository.sources import ROOT
-from tests.support.tiers import LANES, Place, place_of, possible_places
+from tests.support.tiers import LANES, Place, place_of, possible_places, pytest_ignore_collect
 
 MAKEFILE = (ROOT / "Makefile").read_text()
 
@@ -53,3 +54,9 @@ def test_a_marker_that_the_text_hides_is_an_error_instead_of_a_lost_test(tmp_pat
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ended.returncode == pytest.ExitCode.USAGE_ERROR
     assert "test_hidden.py::test_one is in the tier quick" in ended.stderr
+
+
+def test_the_tests_of_installed_packages_are_not_read(tmp_path: Path) -> None:
+    (tmp_path / "test_foreign.py").write_bytes("# für".encode("latin-1"))
+    config = Mock(getoption={"tier": ["quick"], "lane": None}.get)
+    assert pytest_ignore_collect(tmp_path, config) is None

@@ -22,7 +22,8 @@ TIERS: Final = ("default", "quick", "long", "catalogue", "slow_cluster", "librar
 LANES: Final = ("main", "kv", "cpu_only", "cluster")
 """The last two are markers. The other tests are divided by folder, so that no process imports all test files."""
 
-_KV_TESTS: Final = Path(__file__).parents[1] / "unit" / "kv"
+_TESTS: Final = Path(__file__).parents[1]
+_KV_TESTS: Final = _TESTS / "unit" / "kv"
 _MARKER: Final = re.compile(rf"\bmark\.({'|'.join(TIERS + LANES)})\b")
 _MARKERS_OF_MODULE: Final = re.compile(r"^pytestmark = (?:\[\n(?:.*\n)*?\]|.*)", re.MULTILINE)
 
@@ -81,6 +82,8 @@ def _selected_places(config: pytest.Config) -> set[Place] | None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if not collection_path.is_relative_to(_TESTS):  # such as build/, which holds the tests of installed packages
+        return None
     selected = _selected_places(config)
     if selected is not None and (collection_path.is_dir() or collection_path.match("test_*.py")):
         return selected.isdisjoint(possible_places(collection_path)) or None
