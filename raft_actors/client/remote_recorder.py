@@ -23,7 +23,7 @@ import threading
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from weakref import WeakSet, ref
+from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import ActorDiedError, RayError
 
@@ -99,7 +99,7 @@ class RemoteRecorder:
         self._stall_watcher = threading.Thread(target=self._record_stalls, name="record stalls", daemon=True)
         self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
         self._thread.start()
-        _RECORDERS.add(self)
+        _RECORDERS[self._name] = self
 
     @property
     def closed(self) -> bool:
@@ -213,13 +213,18 @@ class RemoteRecorder:
             sent.set()
 
 
-_RECORDERS: WeakSet[RemoteRecorder] = WeakSet()
+_RECORDERS: WeakValueDictionary[str, RemoteRecorder] = WeakValueDictionary()
 """The recorders of this process. A process that completes a run flushes them first."""
+
+
+def _recorders() -> list[RemoteRecorder]:
+    """Copies the references in one step, because another thread may add a recorder."""
+    return [recorder for reference in _RECORDERS.valuerefs() if (recorder := reference()) is not None]
 
 
 def close_recorders(group: str | None = None) -> None:
     """Sends this process's remaining rows for the group, and closes its recorders. None: for every group."""
-    for recorder in list(_RECORDERS):
+    for recorder in _recorders():
         if recorder.group == group or (group is None and not recorder.closed):
             recorder.close()
 
@@ -227,7 +232,7 @@ def close_recorders(group: str | None = None) -> None:
 def _flush_at_exit() -> None:
     """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
     close_at_exit()
-    for recorder in list(_RECORDERS):
+    for recorder in _recorders():
         recorder.flush()
 
 
@@ -240,7 +245,7 @@ def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteReco
         return None
     try:
         actor = find_actor(recorder_name(group))
-        known = next((recorder for recorder in list(_RECORDERS) if recorder.is_for(actor)), None)
+        known = next((recorder for recorder in _recorders() if recorder.is_for(actor)), None)
         if known is not None:
             return known
         if actor is None:

@@ -104,7 +104,7 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
             may_unload = is_actor and (owns_process or f"{OURS}.kv" not in sys.modules)
             if not may_unload or sys.modules[OURS].__version__ == __version__:
                 return True
-            for name in [name for name in sys.modules if name.partition(".")[0] == OURS]:
+            for name in [name for name in sys.modules.copy() if name.partition(".")[0] == OURS]:
                 del sys.modules[name]
         if (spec := importlib.util.find_spec(OURS)) is None or spec.origin is None:
             return False

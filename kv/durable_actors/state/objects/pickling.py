@@ -79,6 +79,7 @@ OPAQUE: Final = bytes([ValueKind.OPAQUE])
 _NO_PARTS: Final = SCALARS | {type, MethodType}
 """These objects hold no state of their own, and most picklers refer to some."""
 _HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
+_DEFAULT_ADVICE: Final = "look in all saved values for an object that lacks a field whose default raises this error"
 _PLACEHOLDER_HINT: Final = (
     ". This trial load had a placeholder for the durable object: if a __setstate__ tests that object with type(), id() "
     "or `is`, let it first test the object's class with isinstance, which ends its trial"
@@ -300,8 +301,9 @@ class StateCodec:
             if any(part is self.actor for part in cpython.written_by(dump.pickler)):
                 reason += _PLACEHOLDER_HINT
             in_hash = any(frame.f_code.co_name == "__hash__" for frame, _ in traceback.walk_tb(failure.__traceback__))
-            position = min(len(loaded), len(dump.pickles) - 1)  # a load can also fail after its last value
-            raise Unsaveable(position, Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
+            if len(loaded) == len(dump.pickles):  # the load's last step has failed, which concerns all values
+                raise Unsaveable(len(loaded) - 1, Rejected(reason, _DEFAULT_ADVICE)) from failure
+            raise Unsaveable(len(loaded), Rejected(reason, _HASH_ADVICE if in_hash else None)) from failure
 
     def encode(self, value: Any, *, is_state: bool = True) -> bytes:
         """Encodes a value on its own, such as a call's result. Raises `Unsaveable`."""

@@ -11,6 +11,7 @@ import concurrent.futures
 import contextlib
 import gc
 import importlib
+import itertools
 import operator
 import queue
 import re
@@ -24,7 +25,7 @@ import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import FrameType, SimpleNamespace
@@ -38,7 +39,6 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv.durable_actors.start import holders
 from raft_actors.kv.durable_actors.state.objects import kinds
-from raft_actors.kv.pickling import pickles
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
 from tests.support.kv.waiters import LONG_S, until
 
@@ -806,13 +806,17 @@ def test_another_thread_may_give_a_class_an_attribute_at_any_line() -> None:
             self.limits.append(Limit())
             return len(self.limits)
 
+    added: list[str] = []
+
     def change_classes(frame: FrameType, event: str, _: object) -> Any:
         if event == "line":
+            if len(added) == 7:  # a prime, so that no short loop finds the same size at each step
+                for cls, name in itertools.product((Limit, Rejection, Owner), added):
+                    delattr(cls, name)
+                added.clear()
+            added.append(f"__cached_{len(added)}__")
             for cls in (Limit, Rejection, Owner):
-                if "__cached__" in vars(cls):
-                    delattr(cls, "__cached__")
-                else:
-                    cls.__cached__ = None  # type: ignore[union-attr]
+                setattr(cls, added[-1], None)
         return change_classes if frame.f_globals["__name__"].startswith("raft_actors.") else None
 
     durable, earlier = kv.durable(Owner), sys.gettrace()
@@ -824,7 +828,12 @@ def test_another_thread_may_give_a_class_an_attribute_at_any_line() -> None:
     assert counts == [301, 302]
 
 
-def test_a_trial_that_fails_after_the_last_value_names_an_attribute() -> None:
-    failing = patch.object(pickles._Load, "complete", side_effect=RuntimeError("no default"))
-    with failing, pytest.raises(kv.errors.TypeMismatch, match=r"Subject\.limit cannot be saved .*no default"):
-        start(lambda _: {"limit": Limit()})
+@dataclass
+class Ratio:
+    value: float = field(default_factory=lambda: 1 / 0)
+
+
+def test_a_trial_that_fails_after_the_last_value_advises_no_loss_of_an_innocent_attribute() -> None:
+    with pytest.raises(kv.errors.TypeMismatch, match=r"ZeroDivisionError.*: look in all saved values for [^;]*$"):
+        start(lambda _: {"ratio": object.__new__(Ratio), "count": 0})
+    assert start(lambda _: {"ratio": Ratio(0.5), "count": 0}).ratio == Ratio(0.5)
