@@ -77,7 +77,7 @@ class Disk:
         """Run the disk daemon: write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
             # Sleep until a write is queued, or until a measurement or a synced mark is due.
-            self._queues.disk.wait(0.0 if stop.is_set() else max(0.0, self._schedule.due_s - time.monotonic()))
+            self._queues.disk.wait(0.0 if stop.is_set() else self._schedule.due_s - time.monotonic())
             with self._mutex:
                 if self._write_queued():
                     continue

@@ -151,7 +151,7 @@ class Runtime:
         """Run the engine daemon: do the jobs that other threads leave in the inbox, and tick the engine."""
         inbox = self._queues.inbox
         while not stop.is_set():
-            inbox.wait(max(0.0, self._timers.tick_at_s - time.monotonic()))
+            inbox.wait(self._timers.tick_at_s - time.monotonic())
             inbox.work(TICK_S, self._tick_if_due)
         inbox.close(TICK_S)
 

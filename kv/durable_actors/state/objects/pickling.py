@@ -79,7 +79,7 @@ OPAQUE: Final = bytes([ValueKind.OPAQUE])
 _NO_PARTS: Final = SCALARS | {type, MethodType}
 """These objects hold no state of their own, and most picklers refer to some."""
 _HASH_ADVICE: Final = "a set or dict may hash an object before it is loaded, so link such objects in lists, or by ids"
-_DEFAULT_ADVICE: Final = "look in all saved values for an object that lacks a field whose default raises this error"
+_DEFAULT_ADVICE: Final = "look in all saved values for an object with an unset field, and set that field"
 _PLACEHOLDER_HINT: Final = (
     ". This trial load had a placeholder for the durable object: if a __setstate__ tests that object with type(), id() "
     "or `is`, let it first test the object's class with isinstance, which ends its trial"
