@@ -12,10 +12,14 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raft_actors.peer.engine import CHECK_VARIABLE
 from tests.support import as_macos, azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
+
+if as_macos.VARIABLE in os.environ:
+    as_macos.imitate()
+
+from raft_actors.peer.engine import CHECK_VARIABLE  # the imitation changes only modules that are imported after it
 
 # No test may use the developer's cloud credentials. Replace them now, before a Ray node inherits the environment.
 for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
@@ -30,9 +34,6 @@ os.environ.setdefault("RAY_worker_niceness", "0")
 # (findings/ray-cancel-does-nothing-in-a-background-job.sh).
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-if as_macos.VARIABLE in os.environ:
-    as_macos.imitate()
 
 # pyproject.toml turns the loading of installed plugins off.
 pytest_plugins = [

@@ -8,6 +8,8 @@ import importlib.util
 import os
 import socket
 import stat
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -157,6 +159,14 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
     assert len(macos.boot_id()) == 36
     assert macos.cpu_count() == os.cpu_count()
     assert macos.clock_that_counts_sleep() == time.CLOCK_MONOTONIC
+
+
+def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() -> None:
+    program = "import tests.conftest, raft_actors.system; print(raft_actors.system.sys.platform)"
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=os.environ | {as_macos.VARIABLE: "1"}
+    )
+    assert printed == b"darwin\n"
 
 
 def test_the_doctor_says_what_the_readme_says(macos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
