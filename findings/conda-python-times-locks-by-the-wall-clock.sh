@@ -6,7 +6,7 @@
 # event or a queue therefore follows the wall clock, although `time.monotonic` does not. Debian's 3.11.2 is not affected.
 #
 # The script sets no clock. It reads from /proc which clock and which deadline the waiting thread has given to the kernel.
-# Seen for a wait of 60 s: CLOCK_REALTIME, and a deadline 58 s after `time.time()`. Needs Linux and micromamba.
+# Seen for a wait of 60 s: CLOCK_REALTIME, and a deadline 58 s after `time.time()`. Needs Linux on x86-64, and micromamba.
 set -euo pipefail
 box=$(mktemp -d); trap 'rm -rf "$box"' EXIT
 cat > "$box/waiting.py" <<'PY'
