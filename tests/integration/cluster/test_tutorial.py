@@ -36,7 +36,10 @@ def printed_by(command: str, folder: Path, variables: dict[str, str]) -> str:
 
 @pytest.mark.parametrize("workers", ["forked", pytest.param("default", marks=pytest.mark.slow_cluster)])
 def test_each_step_prints_what_the_page_says(workers: str, tmp_path: Path) -> None:
-    with forking_variables() if workers == "forked" else nullcontext({}) as variables:
-        variables["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
-        follow(PAGE.read_text(), tmp_path, lambda command: printed_by(command, tmp_path, variables))
+    def run(command: str) -> str:
+        with forking_variables() if workers == "forked" else nullcontext({}) as variables:
+            variables["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
+            return printed_by(command, tmp_path, variables)
+
+    follow(PAGE.read_text(), tmp_path, run)
     assert (tmp_path / "run.png").stat().st_size > 0
