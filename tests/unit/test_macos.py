@@ -25,6 +25,7 @@ from raft_actors.kv.cli import doctor
 from raft_actors.protocol.application_messages import listener_address
 from raft_actors.relay.bundles import relay_address
 from tests.support import as_macos
+from tests.support.repository.sources import ROOT
 
 pytestmark = pytest.mark.quick
 
@@ -163,9 +164,8 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
 
 def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() -> None:
     program = "import tests.conftest, raft_actors.system; print(raft_actors.system.sys.platform)"
-    printed = subprocess.check_output(
-        [sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=os.environ | {as_macos.VARIABLE: "1"}
-    )
+    environment = os.environ | {as_macos.VARIABLE: "1"}
+    printed = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment)
     assert printed == b"darwin\n"
 
 
@@ -173,6 +173,6 @@ def test_the_doctor_says_what_the_readme_says(macos: Any, tmp_path: Path, monkey
     monkeypatch.setattr(doctor, "system_risk", macos.system_risk)
     for text in (
         doctor.inspect_node(str(tmp_path))["system_risk"],
-        Path(__file__).parents[2].joinpath("README.md").read_text(),
+        (ROOT / "README.md").read_text(),
     ):
         assert "experimental, not yet run on a Mac" in text
