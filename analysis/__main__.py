@@ -278,15 +278,7 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
         phrase = {"ok": "are linearizable", "illegal": "are not linearizable", "unknown": "could not be decided"}[
             document["judgement"]
         ]
-        lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *document["reasons"]]
-        if count := document["keys_judged_alone"]:
-            lines.append(f"{count} keys were checked only individually, not for their order relative to other keys")
-        if verdict.actors_left_out:
-            lines.append(wording.left_out(verdict.actors_left_out))
-        if verdict.appends_by_size:
-            lines.append(wording.APPENDS_BY_SIZE)
-        if verdict.checked_from_ns is not None:
-            lines.append(f"The check begins at {verdict.checked_from_ns / 1e9:,.1f} s: the older rows were deleted.")
+        lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *verdict.reasons, *verdict.limits]
         shows_rows = document["judgement"] == "illegal"
         text = "\n".join(map(printable, lines))
         return f"{text}\n\n{wording.printable_table(rows)}" if shows_rows else text

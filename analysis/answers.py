@@ -23,12 +23,10 @@ from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
 from raft_actors.analysis.stats.outages import longest_gap, unavailability
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
-    APPENDS_BY_SIZE,
     actor_name,
     counted,
     duration,
     fault_name,
-    left_out,
     main_phase,
     percent,
 )
@@ -95,10 +93,7 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
             facts.append(Finding("plain", f"{rows['is_found'].sum():,} of {len(rows):,} {what}.{others}"))
     facts += _failures(run)
     facts.append(Finding("bad" if verdict.judgement is Judgement.ILLEGAL else "plain", HISTORY[verdict.judgement]))
-    if verdict.appends_by_size:
-        facts.append(Finding("plain", APPENDS_BY_SIZE))
-    if verdict.actors_left_out:
-        facts.append(Finding("open", left_out(verdict.actors_left_out)))
+    facts += [Finding("open", sentence) for sentence in verdict.limits]
     return [*facts, *(Finding("open", reason) for reason in reasons)]
 
 

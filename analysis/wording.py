@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.analysis.terminal import printable
@@ -29,11 +29,6 @@ TIMES: Final = (
 PHASE_NAMES: Final = {"wait_ms": "waiting", "run_ms": "running", "pickle_ms": "pickling", "commit_ms": "committing"}
 NAME_CHARACTERS: Final = 30
 SEEDS_NAMED_MAX: Final = 4
-APPENDS_BY_SIZE: Final = (
-    "Appends were checked only by sizes and versions, because the run holds hashes of the values. To check their bytes "
-    "too, record test data with record_values=True (--record-values), which reveals values."
-)
-"""The sentence for `RunVerdict.appends_by_size`."""
 
 
 def number(value: float) -> str:
@@ -151,12 +146,6 @@ def actor_name(key: str, class_name: str, part: str = "") -> str:
 def _shortened(name: str) -> str:
     half = NAME_CHARACTERS // 2
     return name if len(name) <= NAME_CHARACTERS else f"{name[: half - 1]}…{name[-half:]}"
-
-
-def left_out(actors: Sequence[str]) -> str:
-    """The sentence for `RunVerdict.actors_left_out`."""
-    others = f" and of {counted(len(actors) - 1, 'other')}" if len(actors) > 1 else ""
-    return f"The check leaves out the state of the durable actor {actors[0]!r}{others}, whose rows are incomplete."
 
 
 def main_phase(times: Mapping[Any, Any]) -> str:

@@ -11,7 +11,10 @@ verifier.py has verified. It never reports a violation.
 
 A verdict needs a complete run. If rows are missing (a driver was killed, a recorder fell behind, a batch named no
 keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` whatever the checkers find. If clients on
-several machines stamped the rows, their measured clock skew limits what can be decided.
+several machines stamped the rows, a violation counts only if the error of their clocks cannot explain it.
+
+Only reads and writes of keys are checked. The verdict counts the other operations, and is `UNKNOWN` if there is nothing
+else. docs/reference/runs.md lists all that the check cannot see.
 
 A killed durable actor loses rows too. But its keys are known, so the check leaves them out and decides the others.
 One violation needs no complete run, and always counts: a durable actor that has lost a commit (read_back.py).
@@ -22,7 +25,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -32,12 +35,13 @@ from urllib.parse import unquote
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.arguments import clock_bound, frame_of, require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_version
 from raft_actors.analysis.checker.by_version_fast import confirm
 from raft_actors.analysis.checker.call_table import APPEND, COLUMNS, DELETE, call_table, rows_of
 from raft_actors.analysis.checker.deadline import NO_DEADLINE, CheckDeadline, OutOfTime
 from raft_actors.analysis.checker.history import (
+    KEYED,
     Call,
     Op,
     Outcome,
@@ -52,6 +56,7 @@ from raft_actors.analysis.checker.read_back import first_lost_commit
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
 from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
+from raft_actors.analysis.wording import counted
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
 from raft_actors.recording.schema import UNKNOWN_WRITE
@@ -85,6 +90,10 @@ class RunVerdict:
     appends_by_size: bool = False
     """Whether the run has appends that were checked only by sizes and versions, because it holds hashes of values. An
     append that stored wrong bytes of the right size is then not found. A run with `record_values` has no such limit."""
+    unchecked: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """How many operations of each kind the verdict does not cover, as in `{"enqueue": 40, "stale get": 2}`."""
+    clock_bound_ns: int = 0
+    """The most by which a client's corrected clock may differ from the recorder's; 0 if all ran on its machine."""
 
     @property
     def call_count(self) -> int:
@@ -95,6 +104,11 @@ class RunVerdict:
     def illegal(self) -> tuple[Verdict, ...]:
         """The keys whose calls are not linearizable, each with its smallest failing prefix."""
         return tuple(verdict for verdict in self.keys if verdict.judgement is Judgement.ILLEGAL)
+
+    @property
+    def limits(self) -> tuple[str, ...]:
+        """A sentence for each part of this run that the verdict does not cover. Show them with the judgement."""
+        return tuple(_limits(self))
 
     def failing_rows(self) -> pd.DataFrame:
         """Returns the calls that show a violation: each illegal key's failing prefix, and the calls whose write numbers
@@ -114,8 +128,33 @@ class RunVerdict:
             "actors_left_out": list(self.actors_left_out),
             "checked_from_ns": self.checked_from_ns,
             "appends_by_size": self.appends_by_size,
+            "unchecked": dict(self.unchecked),
+            "clock_bound_ns": self.clock_bound_ns,
             "illegal_keys": [verdict.key for verdict in self.illegal],
         }
+
+
+def _limits(verdict: RunVerdict) -> Iterator[str]:
+    if verdict.unchecked:
+        kinds = ", ".join(f"{count:,} {kind}" for kind, count in verdict.unchecked.items())
+        yield f"The check did not cover {counted(sum(verdict.unchecked.values()), 'operation')}: {kinds}."
+    if actors := verdict.actors_left_out:
+        others = f" and of {counted(len(actors) - 1, 'other')}" if len(actors) > 1 else ""
+        yield f"The check leaves out the state of the durable actor {actors[0]!r}{others}, whose rows are incomplete."
+    if verdict.checked_from_ns is not None:
+        yield f"The check begins at {verdict.checked_from_ns / 1e9:,.1f} s: the older rows were deleted."
+    if count := len(verdict.judged_alone):
+        yield f"{count} keys were checked only individually, not for their order relative to other keys."
+    if verdict.appends_by_size:
+        yield (
+            "Appends were checked only by sizes and versions, because the run holds hashes of the values. To check "
+            "their bytes too, record test data with record_values=True (--record-values), which reveals values."
+        )
+    if bound_ms := verdict.clock_bound_ns / 1e6:
+        yield (
+            f"The clients' clocks agree with the recorder's to {bound_ms:.2f} ms, so a violation that is shorter than "
+            f"{2 * bound_ms:.2f} ms can pass."
+        )
 
 
 @checked(time_budget_s=TIME_LIMIT)
@@ -126,9 +165,10 @@ def check_run(
     memory_budget_mb: int = MEMORY_BUDGET_MB,
     progress: Progress | None = None,
 ) -> RunVerdict:
-    """Checks all operations of a run for linearizability.
+    """Checks a run's reads and writes of keys for linearizability.
 
-    Of a commit whose outcome is unknown, only the conditions on the keys that it writes are checked.
+    The verdict's `unchecked` counts the other operations, such as those of locks, queues and your own state machine. A
+    run with nothing else is UNKNOWN. "What the check cannot see" in the manual lists all limits.
 
     Args:
         run: A run, from `load_run`.
@@ -144,12 +184,27 @@ def check_run(
         ConfigError: `run` is not a run. Or the run was loaded without the columns of its history.
     """
     frame_of(require_run(run), "ops", *COLUMNS)
-    deadline = CheckDeadline(time_budget_s)
+    verdict = _check(run, CheckDeadline(time_budget_s), memory_budget_mb * 1_000_000 // STATE_BYTES, progress)
+    return replace(verdict, unchecked=_count_unchecked(run.ops), clock_bound_ns=clock_bound(run, "ops"))
+
+
+def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
+    """Counts the operations that are no part of the history, by kind. The most frequent kind comes first."""
+    is_stale = ops["consistency"].isin(["stale"])
+    names_no_keys = ops[["key", "parts"]].isna().all(axis=1) & ~ops["op"].isin(["delete_prefix"])
+    compares_no_version = ops["op"].isin(["compare"]) & (ops["conditions"].fillna("{}") == "{}")
+    is_unrecorded = ops["status"].isin(["ok"]) & (names_no_keys | compares_no_version)
+    counts = Counter(map(str, ops.loc[~is_stale & (is_unrecorded | ~ops["op"].isin(KEYED)), "op"]))
+    counts.update(f"stale {op}" for op in ops.loc[is_stale, "op"])
+    return dict(counts.most_common())
+
+
+def _check(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
     try:
         lost = first_lost_commit(run, deadline)  # first, because a search may use up the time
     except OutOfTime:
         return _out_of_time(run, [])
-    verdict = _check_history(run, deadline, memory_budget_mb * 1_000_000 // STATE_BYTES, progress)
+    verdict = _check_history(run, deadline, states_max, progress)
     if (seed := seed_of(run)) is not None:  # a timeline is drawn from one part of the verdict, without the run
         keys = tuple(replace(each, seed=seed) for each in verdict.keys)
         verdict = replace(verdict, keys=keys, order=replace(verdict.order, seed=seed))
@@ -166,32 +221,32 @@ def check_run(
 
 
 def _check_history(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
+    """With the clocks of several machines, a run is OK if its corrected times have an order. It is ILLEGAL only if it
+    has none although each call is as long as the clocks' error allows."""
     judge = partial(_check_with_one_clock, states_max=states_max, progress=progress)
-    bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
+    bound_ns = clock_bound(run, "ops")
     if not bound_ns:
         return judge(run, deadline)
-    # Clocks of several machines. The run is linearizable if it has an order with every call as short as the skew
-    # allows, and illegal if it has none with every call as long as the skew allows.
-    shortest = None
-    if (run.ops["t_return"] - run.ops["t_invoke"] >= 2 * bound_ns).all():
-        shortest = judge(replace(run, ops=_shortened(run.ops, bound_ns)), CheckDeadline(deadline.left_s / 2))
-        if shortest.judgement is Judgement.OK:
-            return shortest
-    longest = judge(replace(run, ops=_shortened(run.ops, -bound_ns)), deadline)
-    if longest.judgement is Judgement.ILLEGAL:
-        return longest
-    if shortest is not None and _OUT_OF_TIME in shortest.reasons:
-        return shortest
+    corrected = judge(_widened(run, 0), CheckDeadline(deadline.left_s / 2))
+    if corrected.judgement is Judgement.OK:
+        return corrected
+    widened = judge(_widened(run, bound_ns), deadline)
+    if widened.judgement is not Judgement.OK:
+        return widened
+    if corrected.judgement is Judgement.UNKNOWN:
+        return corrected
     doubt = (
-        f"clients ran on several machines, whose clocks agree to {bound_ns / 1e6:.2f} ms, and the verdict depends on "
-        "calls closer together than that: run all clients on one machine"
+        f"the recorded times have no order, but the clocks can explain it, since each may be off by "
+        f"{bound_ns / 1e6:.2f} ms: to rule that out, run all clients on the recorder's machine"
     )
-    return replace(longest, judgement=Judgement.UNKNOWN, reasons=(*longest.reasons, doubt))
+    return replace(widened, judgement=Judgement.UNKNOWN, reasons=(doubt,))
 
 
-def _shortened(ops: pd.DataFrame, by_ns: int) -> pd.DataFrame:
-    """Returns `ops` with each call starting `by_ns` later and ending `by_ns` earlier."""
-    return ops.assign(t_invoke=ops["t_invoke"] + by_ns, t_return=ops["t_return"] - by_ns)
+def _widened(run: Run, by_ns: int) -> Run:
+    """Moves both ends of each call outwards. A call during which its clock was set back lasts no time at first."""
+    invoked, returned = run.ops["t_invoke"], run.ops["t_return"]
+    duration_ns = (returned - invoked).clip(lower=0)
+    return replace(run, ops=run.ops.assign(t_invoke=invoked - by_ns, t_return=invoked + duration_ns + by_ns))
 
 
 class _Findings(NamedTuple):
@@ -299,8 +354,7 @@ def _check_fast(
         judged_alone=(),
         begins_empty=_was_created(run) or bool(((calls.numbers == 1) & (calls.effects != DELETE)).any()),
         appends_by_size=bool(calls.fingerprints[appended[appended >= 0]].str.contains("#", regex=False).any()),
-        # A run of only locks or queues has results, but no calls.
-        has_results=not calls.is_open.all() or (not killed and bool(is_answered.any())),
+        has_results=not calls.is_open.all(),
         unnamed_write_count=calls.unnamed_write_count,
         unnamed_read_count=calls.unnamed_read_count,
     )
@@ -376,7 +430,7 @@ def _actor_of(key: str) -> str | None:
 
 
 _OUT_OF_TIME: Final = "the time ran out before a checker reached a verdict: give it more time"
-_NO_RESULTS: Final = "no operation has a result that can be checked: record a run in which operations are answered"
+_NO_RESULTS: Final = "no operation has a result that can be checked: the check covers only reads and writes of keys"
 
 
 def run_calls(run: Run | pd.DataFrame) -> list[Call]:
@@ -457,7 +511,7 @@ def _skipped_count(run: Run, deadline: CheckDeadline) -> int:
     rows = rows[rows["number"] > 0]
     deadline.check()
     if (cut_ns := trimmed_until_ns(run, "ops")) is not None:
-        later = rows[rows["invoked"] > cut_ns + 2 * run.meta.get("clock_bounds_ns", {}).get("ops", 0)]
+        later = rows[rows["invoked"] > cut_ns + 2 * clock_bound(run, "ops")]
         firsts = later.groupby("client")["number"].first()
         rows = rows[rows["client"].isin(firsts.index)]
         rows = rows.assign(first=rows["client"].map(firsts))

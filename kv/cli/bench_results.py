@@ -55,7 +55,7 @@ def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> 
         for sentence in run.gaps:
             say(f"Warning: {sentence}.")
         verdict = analysis.check_run(run)
-        _explain(common, VERDICTS[verdict.judgement])
+        _explain(common, VERDICTS[verdict.judgement], *verdict.limits)
         analysis.write_report(run, verdict, recorded.path / REPORT)
         _explain(common, f"Report: {recorded.path / REPORT}")
     if recorded.ineffective is not None:
@@ -90,8 +90,11 @@ def analyse_seed(experiment: Experiment, recorded: Recorded, seed: int, command:
         unused = {name: getattr(run, name)[:0].copy() for name in ("rpcs", "events", "samples")}
         plotted = replace(run, ops=run.ops[list(PLOTTED)], **unused)
     warnings += [*wording.warning_lines(table), *(f"Warning: {sentence}." for sentence in run.gaps)]
-    judgement = analysis.check_run(run).judgement
-    return SeedResults(seed, command, table, plotted, _count_failures(run), warnings, judgement, recorded.ineffective)
+    verdict = analysis.check_run(run)
+    warnings += verdict.limits
+    return SeedResults(
+        seed, command, table, plotted, _count_failures(run), warnings, verdict.judgement, recorded.ineffective
+    )
 
 
 def show_seeds(

@@ -354,7 +354,7 @@ def show_run(path: str) -> bool:
     say("Checking whether the history is linearizable, and writing the report.")
     verdict, page = analysis.check_run(run, time_budget_s=CHECK_S), Path(path) / "report.html"
     analysis.write_report(run, verdict, page)
-    click.echo(f"\n{VERDICTS[verdict.judgement]}\nReport: {page}")
+    click.echo("\n".join(["", VERDICTS[verdict.judgement], *verdict.limits, f"Report: {page}"]))
     return verdict.judgement is not Judgement.ILLEGAL
 
 

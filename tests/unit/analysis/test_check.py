@@ -406,7 +406,21 @@ class TestIncompleteRuns:
             meta = json.loads((path / "meta.json").read_text())
             (path / "meta.json").write_text(json.dumps(meta | {"clock_bounds_ns": {"ops": bound_ns}}))
             verdict = checked(path)
-            assert verdict.judgement is (expected if name == "stale" or bound_ns < 5 else Judgement.UNKNOWN)
+            assert (verdict.judgement, verdict.clock_bound_ns) == (expected, bound_ns)
+            assert ("the clocks can explain it" in str(verdict.reasons)) == (expected is Judgement.UNKNOWN)
+
+    def test_a_verdict_on_several_machines_names_the_bound_of_their_clocks(self, tmp_path: Path) -> None:
+        path = recorded(tmp_path / "run", GOOD)
+        meta = json.loads((path / "meta.json").read_text())
+        (path / "meta.json").write_text(json.dumps(meta | {"clock_bounds_ns": {"ops": 1_500_000}}))
+        result = invoke(path)
+        assert result.exit_code == 0
+        assert "to 1.50 ms, so a violation that is shorter than 3.00 ms can pass" in result.stdout
+
+    def test_a_clock_may_be_set_back_during_a_call(self) -> None:
+        run = run_of([PUT, AGAIN | {"t_return": 8}, GOOD[2], op("put", 30, status="unknown", t_return=None)])
+        run.meta["clock_bounds_ns"] = {"ops": 4}
+        assert analysis.check_run(run).judgement is Judgement.OK
 
     def test_a_killed_client_turns_illegal_into_unknown_but_keeps_ok(self, tmp_path: Path) -> None:
         unexplained = op("get", 30, "a", version=9, value=A, found=True, consistency="linearizable")
