@@ -53,7 +53,17 @@ from operator import itemgetter
 from typing import Final
 
 from raft_actors.analysis.checker.deadline import NO_DEADLINE, CheckDeadline
-from raft_actors.analysis.checker.history import UNSEEN, Call, Op, Written, appends_as, fits, joined, version_seen
+from raft_actors.analysis.checker.history import (
+    UNSEEN,
+    Call,
+    Mismatch,
+    Op,
+    Written,
+    appends_as,
+    fits,
+    joined,
+    version_seen,
+)
 from raft_actors.analysis.checker.index import (
     NEVER,
     AnswersIndex,
@@ -226,13 +236,7 @@ class _Order:
             and first_write is not None
             and first_write.op in (Op.APPEND, Op.DELETE)
         )
-        may_lack_a_write = (
-            key.removals  # a delete without a known number
-            or key.open_appends
-            or len(key.open_puts) > len(key.unacknowledged)  # a put that no call saw
-            or may_predate_run
-        )
-        if not (depends_on_earlier_value and may_lack_a_write):
+        if not (depends_on_earlier_value and (_may_lack_a_write(key) or may_predate_run)):
             raise NoOrder(fault, *shown)
         self._index.undecided.add(key.name)
 
@@ -250,6 +254,9 @@ class _Order:
                 fault = f"{key.name}: number {number} was written on version {call.if_version} and follows {before}"
                 raise NoOrder(fault, self._index.call_of(before), call)
             self._index.undecided.add(key.name)
+        for number, call in self._index.claimed.items():
+            if call.if_version not in (None, self._index.keys[call.key].previous[number]):
+                self._index.undecided.add(call.key)  # it may follow a write that no call saw
 
     # -- the clock ----------------------------------------------------------------------------------------------------
 
@@ -287,7 +294,18 @@ class _Order:
                 raise NoOrder(
                     fault, call, self._index.call_of(lowest), self._index.call_of(start), self._index.call_of(end)
                 )
+            if isinstance(call.result, Mismatch):
+                self._check_failed_condition(call, lowest)
         self._leave_undecided_if_missing(operation, lowest - 1)
+
+    def _check_failed_condition(self, call: Call, lowest: int) -> None:
+        """Checks that the key did not have the required version, for a commit that took `otherwise` as `lowest`."""
+        key = self._index.keys[call.key]
+        before = _number_before(key, lowest)
+        version = 0 if before in key.removed_at else before
+        if version == call.if_version and (before or self._index.begins_empty) and not _may_lack_a_write(key):
+            fault = f"{key.name}: number {lowest} was written because a condition failed, which held then"
+            raise NoOrder(fault, self._index.call_of(before), call, self._index.call_of(lowest))
 
     def _place(self, operation: OperationAnswers, floor: int, floor_setter: OperationAnswers | None) -> None:
         """Gives an operation without a write number the lowest position, from `floor` on, that fits all its calls.
@@ -346,6 +364,11 @@ class _Order:
             floor_setter.calls, key=lambda call: (version_seen(call.result) or 0, call.result == Written(version=floor))
         )
         return [self._index.call_of(floor), seen]
+
+
+def _may_lack_a_write(key: KeyAnswers) -> bool:
+    """Whether a write without a known number may have changed the key: a delete, an append, or a put that none saw."""
+    return bool(key.removals or key.open_appends or len(key.open_puts) > len(key.unacknowledged))
 
 
 def _number_before(key: KeyAnswers, number: int) -> int:

@@ -12,10 +12,12 @@ the floors of others, because the call that set its floor also precedes every la
 
 The exception is a call that found its key missing. For example, a key is put as 3 and deleted as 8. A get with floor 5
 that found the key missing must follow the delete, and so raises the floor of later calls to 8. That may move another
-such get. So the floors are recomputed until they stop rising, usually once.
+such get. So the floors are recomputed until they stop rising, usually once. A failed condition moves in the same
+way: past the key's next write, if the key has the refuted version at the call's floor.
 
 A write of unknown outcome is taken to have happened only if a call saw a version that it can explain. So a run needs
-the full checkers if a key has expired, or if a timed-out write shows only in the result of a later append.
+the full checkers if an expiry or `delete_prefix` has removed a key, or if a timed-out write shows only in the result of
+a later append.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from typing import Final
 
 import numpy as np
 
-from raft_actors.analysis.checker.call_table import APPEND, DELETE, PUT, READ, UNRECORDED, Array, CallTable
+from raft_actors.analysis.checker.call_table import APPEND, DELETE, NO_VERSION, PUT, READ, UNRECORDED, Array, CallTable
 from raft_actors.analysis.checker.deadline import CheckDeadline
 from raft_actors.analysis.checker.verifier import is_linearization
 
@@ -47,17 +49,22 @@ def propose_order(calls: CallTable, deadline: CheckDeadline) -> tuple[Array, Arr
     only_reads = last_numbers == 0
     writes = _Writes(calls, numbers, last_numbers)
     missing = np.flatnonzero(only_reads & ~calls.is_open & (calls.required == 0))
+    is_refuting = calls.refuted != NO_VERSION
+    failed = np.flatnonzero(only_reads & is_refuting)
     positions = np.maximum(numbers, calls.required)
     for _ in deadline.watch(range(_ROUNDS_MAX)):
         positions = writes.end_of_operation(_largest_of_operation(calls, positions))
         positions = np.maximum(positions, clock.floors(positions))
         absences = writes.next_absence(calls.keys[missing], positions[missing])
-        if (absences == positions[missing]).all():
+        changes = writes.next_other_version(calls.keys[failed], positions[failed], calls.refuted[failed])
+        if (absences == positions[missing]).all() and (changes == positions[failed]).all():
             break
-        positions[missing] = absences
+        positions[missing], positions[failed] = absences, changes
     deadline.check()
     # At each position the write comes first, with its operation's conditions. The reads follow, by invocation.
     ranks = np.where(numbers > 0, 2 * numbers, 2 * positions + only_reads)
+    write_counts = np.bincount(calls.operations, numbers > 0).astype("int64")[calls.operations]
+    ranks = np.where(is_refuting & ~only_reads, 2 * (last_numbers - write_counts + 1), ranks)  # before its own writes
     happened = np.flatnonzero(~calls.is_open | (numbers > 0))
     by_invocation = happened[np.argsort(calls.invoked[happened], kind="stable")]
     return by_invocation[np.argsort(ranks[by_invocation], kind="stable")], numbers
@@ -147,6 +154,8 @@ class _Writes:
         writes = writes[by_key]
         self._codes = np.append(-1, self._code(calls.keys[writes], by_key + 1))
         self._keys = np.append(-1, calls.keys[writes].astype("int64"))
+        self._key_numbers = np.append(0, numbers[writes])
+        self._versions = np.append(0, np.where(calls.effects[writes] == DELETE, 0, numbers[writes]))
         # For each write in the order of `_codes`: the number of its key's first delete from there on, or 0.
         deletes = np.where(calls.effects[writes] == DELETE, np.arange(len(writes)), len(writes) - 1)
         next_deletes = writes[np.minimum.accumulate(deletes[::-1])[::-1]]
@@ -159,8 +168,20 @@ class _Writes:
 
     def next_absence(self, keys: Array, positions: Array) -> Array:
         """Returns the first position, from each given one on, at which the key is missing; without any, the given."""
-        latest = np.searchsorted(self._codes, self._code(keys, self._latest(positions)), side="right") - 1
+        latest = self._latest_of_key(keys, positions)
         return np.maximum(positions, np.where(self._keys[latest] == keys, self._removals[latest], 0))
+
+    def next_other_version(self, keys: Array, positions: Array, versions: Array) -> Array:
+        """Like `next_absence`, for the first position at which the key does not have the given version."""
+        latest = self._latest_of_key(keys, positions)
+        following = np.minimum(latest + 1, len(self._keys) - 1)
+        has_version = np.where(self._keys[latest] == keys, self._versions[latest], 0) == versions
+        moves = has_version & (self._keys[following] == keys)
+        return np.maximum(positions, np.where(moves, self._key_numbers[following], 0))
+
+    def _latest_of_key(self, keys: Array, positions: Array) -> Array:
+        """Returns the index in `_codes` of each key's latest write by that position; without one, of another key's."""
+        return np.searchsorted(self._codes, self._code(keys, self._latest(positions)), side="right") - 1
 
     def _latest(self, positions: Array) -> Array:
         """Returns the index in `_numbers` of the latest write at or before each position."""

@@ -35,6 +35,7 @@ from raft_actors.recording.schema import INT64_MAX, OPS, ColumnType
 COLUMNS: Final = (
     *("op_id", "client", "op", "key", "status", "t_invoke", "t_return", "version", "error"),
     *("value", "found", "if_version", "consistency", "parts", "scanned", "conditions", "leased", "expires"),
+    *("otherwise", "lifetimes_ms"),
 )
 """The columns of `ops` that a history needs."""
 
@@ -51,6 +52,7 @@ UNRECORDED: Final = -1
 
 _EFFECTS: Final = {"get": READ, "put": PUT, "add": PUT, "append": APPEND, "delete": DELETE}
 _JSON_COLUMNS: Final = {each.name for each in OPS.columns if each.kind is ColumnType.DETAILS}
+_FAILED_CONDITION: Final = Mismatch(current=None)
 _PIECE_ROWS: Final = 10_000
 
 
@@ -65,6 +67,8 @@ class CallTable:
     effects: Array
     required: Array
     """The version that the key had before the call, by its result or its condition. 0: missing; or `ANY_VERSION`."""
+    refuted: Array
+    """A version that the key did not have, because the call's condition has failed; or `NO_VERSION`."""
     numbers: Array
     """The write number of an acknowledged write; 0 for any other call."""
     values: Array
@@ -156,6 +160,7 @@ def _simple_calls(ops: pd.DataFrame) -> Iterator[tuple[str, Array]]:
     yield "operations", np.arange(len(ops))
     yield "effects", effects
     yield "required", np.where(effects == READ, versions, _integers(ops["if_version"], ANY_VERSION))
+    yield "refuted", np.full(len(ops), NO_VERSION)
     yield "numbers", np.where(effects == READ, 0, versions)
     yield "invoked", ops["t_invoke"].to_numpy(dtype="int64")
     yield "returned", _integers(ops["t_return"], 0)
@@ -167,9 +172,12 @@ def _integers(column: pd.Series[Any], null: int) -> Array:
 
 
 def _context(ops: pd.DataFrame, is_simple: Array, rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yields the simple rows on which the calls of `rows` may depend: the deletes, and each key's last of each kind."""
+    """Yields the simple rows on which the calls of `rows` may depend: the deletes, and each key's last of each kind.
+
+    Without the other rows, a step of `delete_prefix` may seem sure to remove a key. That only makes it harder to pass.
+    """
     if any(row["scanned"] or row["leased"] or row["expires"] for row in rows):
-        simple = ops.loc[is_simple, ["op", "key", "status", "t_invoke", "t_return"]].sort_values("t_return")
+        simple = ops.loc[is_simple, ["op", "key", "status", "version", "t_invoke", "t_return"]].sort_values("t_return")
         is_needed = (simple["op"] == "delete") | ~simple.duplicated(["op", "key"], keep="last")
         yield from rows_of(simple[is_needed], list(simple.columns))
 
@@ -189,10 +197,11 @@ def _other_calls(calls: Iterator[Call], first_operation: int) -> tuple[dict[str,
         if returned is None:
             required, returned = NO_VERSION, INT64_MAX
         operation = operations.setdefault(call.op_id, first_operation + len(operations))
-        cells += operation, effect, required, number, call.invoked, returned, is_open
+        refuted = _version(call.if_version) if call.result == _FAILED_CONDITION else NO_VERSION
+        cells += operation, effect, required, refuted, number, call.invoked, returned, is_open
         keys.append(call.key)
         values.append(None if value is UNSEEN else str(value))
-    names = ("operations", "effects", "required", "numbers", "invoked", "returned", "is_open")
+    names = ("operations", "effects", "required", "refuted", "numbers", "invoked", "returned", "is_open")
     arrays = dict(zip(names, np.array(cells, dtype="int64").reshape(-1, len(names)).T, strict=True))
     arrays |= {"effects": arrays["effects"].astype("int8"), "is_open": arrays["is_open"].astype(bool)}
     return arrays, keys, values
@@ -208,11 +217,13 @@ def _meaning(call: Call) -> tuple[int, int, int, Hashable]:
             return _EFFECTS[call.op.value], condition, _version(number), call.value
         case Op.DELETE, Deleted(found=True, version=number):
             return DELETE, condition, _version(number), UNSEEN
-        case Op.DELETE, Deleted(found=False, version=None) if not call.if_version:
+        case Op.DELETE, Deleted(found=False | None, version=None) if not call.if_version:
             return READ, 0, 0, UNSEEN
+        case Op.PUT | Op.APPEND | Op.DELETE, Mismatch(current=None) if condition >= 0:
+            return READ, ANY_VERSION, 0, UNSEEN
         case Op.PUT | Op.APPEND | Op.DELETE, Mismatch(current=version) if call.if_version not in (None, version):
             return READ, _version(version), 0, UNSEEN
-        case _, None if call.outcome is Outcome.UNKNOWN:
+        case _, None if call.outcome is Outcome.UNKNOWN and call.version_max is None:
             return _EFFECTS[call.op.value], condition, 0, call.value
         case _, None if call.outcome is Outcome.NOT_DONE:
             return READ, ANY_VERSION, 0, UNSEEN

@@ -5,10 +5,11 @@ a `put_many` of three keys becomes three calls. Values are recorded as *fingerpr
 (raft_actors/recording/fingerprints.py).
 
 `calls_of` does the conversion, from the rows of a run's `ops` (raft_actors/recording/schema.py). The row of an
-operation on several keys has up to three more columns:
+operation on several keys has more columns:
 
     parts       {key: [version, fingerprint]} for each key written or found; a commit's delete has no fingerprint
-    conditions  {key: version} that a commit required
+    otherwise   the same for the other branch of a commit without an answer
+    conditions  {key: version} that a commit required; if it has failed, the one that the key did not have
     scanned     the range of keys that a scan or a `delete_prefix` covered
 
 `lanes` lays overlapping calls out in rows, for plots and exports.
@@ -22,14 +23,14 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from math import inf
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.analysis.terminal import printable
 from raft_actors.recording.fingerprints import Fingerprint, ValueHash, parse_fingerprint
-from raft_actors.recording.schema import UNKNOWN_VALUE
+from raft_actors.recording.schema import INT64_MAX, UNKNOWN_VALUE
 
 ValueClass: TypeAlias = tuple[type, Hashable]
 _APPENDABLE: Final = (str, bytes, tuple)
@@ -41,6 +42,10 @@ _COMPARE: Final = "compare"
 _ADD: Final = "add"
 _DELETE_PREFIX: Final = "delete_prefix"
 _SEVERAL_READ: Final = ("get_many", "scan")
+TTL_SHARE_MIN: Final = 0.9
+TTL_ROUNDING_MS: Final = 10
+"""A key stays for at least this share of its time to live, less these milliseconds. That allows for a leader whose
+clock runs faster than the run's, and counts whole milliseconds."""
 COMPUTED: Final = ("VersionMismatch", "TypeMismatch")
 """The error codes that depend on the key's content, and so are results that a checker can verify."""
 
@@ -192,6 +197,8 @@ class Call:
     if_version: int | None = None
     result: Result | None = None
     """Result of a call whose outcome is OK."""
+    version_max: int | None = None
+    """The highest version that a delete of unknown outcome may remove, such as the expiry of a key; None: any."""
 
     def row(self) -> dict[str, Any]:
         return {
@@ -229,8 +236,9 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     - An operation on several keys becomes one call for each key, all with the operation's `op_id` and times.
     - A scan also becomes a get that found nothing, for each key of the history that is in its range but not in its
       result. Keys that were already gone permanently get none, or a queue's calls would be quadratic in its jobs.
-    - The end of a lease and the expiry of a key have no row, and a `delete_prefix` names no keys. Deletes of unknown
-      outcome represent them.
+    - A `delete_prefix` becomes a delete of each key of the history that is in its range.
+    - The end of a lease and the expiry of a key have no row. Deletes of unknown outcome represent them.
+    - A commit without an answer becomes an operation for each of its branches.
     - Stale reads are omitted, because they promise nothing that a history could break.
     - Operations whose row names no keys are omitted too. `unnamed_writes` and `unnamed_reads` count them.
     """
@@ -240,60 +248,132 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
 def iter_calls(rows: Iterable[Mapping[str, Any]], context: Iterable[Mapping[str, Any]] = ()) -> Iterator[Call]:
     """Like `calls_of`. `context` has further rows of the history, which yield no calls. The calls of a scan, of a
     `delete_prefix` and of an expiry depend on them."""
-    checkable = [row for row in rows if row.get("consistency") != "stale"]
-    known = [*checkable, *context]
-    single_keys = {row["key"] for row in known if row.get("key") is not None and row["op"] in _OPS}
-    key_groups = (row[column] for row in known for column in ("parts", "conditions") if row.get(column))
-    keys = sorted(single_keys.union(*key_groups))
-    gone = _gone_since(known)
-    updated = updated_keys(known)
+    checkable = [branch for row in rows if row.get("consistency") != "stale" for branch in _branches(row)]
+    keys = _Keys([*checkable, *context])
     for row in checkable:
-        for call in _calls(row, keys, gone):
+        for call in _calls(row, keys):
             yield call
             if row.get("leased") or row.get("expires"):
-                yield from _expiry(call, is_inherited=call.key in updated)
+                yield from _expiry(row, call, keys)
+
+
+def _branches(row: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    yield row
+    if row.get("otherwise"):
+        yield {**row, "op_id": f"{row['op_id']} otherwise", "parts": row["otherwise"], "conditions": None}
+
+
+class _Write(NamedTuple):
+    """A write of a value that has happened, or may have."""
+
+    version: float
+    """Infinite if the outcome is unknown, and so is `returned`."""
+    invoked: int
+    returned: float
+    is_update: bool
+    """Whether it may be an append or an add, which keeps the key's lease and expiry."""
+
+
+class _Keys:
+    """What the whole history says about its keys. The calls of a scan, a `delete_prefix` and an expiry depend on it."""
+
+    def __init__(self, rows: Sequence[Mapping[str, Any]]) -> None:
+        self._rows = rows
+
+    @cached_property
+    def names(self) -> list[str]:
+        """All keys, sorted."""
+        single_keys = {row["key"] for row in self._rows if row.get("key") is not None and row["op"] in _OPS}
+        key_groups = (row[column] for row in self._rows for column in ("parts", "conditions") if row.get(column))
+        return sorted(single_keys.union(*key_groups))
+
+    @cached_property
+    def writes(self) -> dict[str, list[_Write]]:
+        """Each key's writes, sorted by version."""
+        writes = defaultdict(list)
+        for row in self._rows:
+            for key, write in _writes(row):
+                writes[key].append(write)
+        return {key: sorted(each) for key, each in writes.items()}
+
+    @cached_property
+    def updated(self) -> set[str]:
+        return {key for key, writes in self.writes.items() if any(write.is_update for write in writes)}
+
+    @cached_property
+    def _put_versions(self) -> dict[str, list[float]]:
+        return {key: [write.version for write in self.writes[key] if not write.is_update] for key in self.updated}
+
+    @cached_property
+    def gone_since(self) -> dict[str, int]:
+        """Maps keys to the time after which they are missing permanently: the earliest return of a delete that began
+        after all of the key's writes had returned."""
+        last_write_returned = {key: max(write.returned for write in writes) for key, writes in self.writes.items()}
+        gone: dict[str, int] = {}
+        for row in self._rows:
+            if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value:
+                key, returned = row["key"], row["t_return"]
+                if row["t_invoke"] > last_write_returned.get(key, -inf):
+                    gone[key] = min(returned, gone.get(key, returned))
+        return gone
+
+    def before_next_put(self, key: str, version: int) -> int | None:
+        """Returns the number before an updated key's first acknowledged put above this version; None without one."""
+        versions = self._put_versions[key]
+        at = bisect_right(versions, version)
+        return int(versions[at]) - 1 if at < len(versions) and versions[at] < inf else None
+
+    def may_exceed(self, key: str, version: int, moment: int) -> bool:
+        """Whether the key may have had a higher version by that moment."""
+        return any(write.version > version and write.invoked <= moment for write in self.writes.get(key, ()))
+
+
+def _writes(row: Mapping[str, Any]) -> Iterator[tuple[str, _Write]]:
+    if row["op"] not in _WRITES or row["status"] == _NOT_DONE:
+        return
+    parts = {row["key"]: (row.get("version"), None)} if row.get("key") is not None else row.get("parts") or {}
+    is_done = row["status"] == Outcome.OK.value
+    for key, (recorded, _) in parts.items():
+        version, returned = (recorded or 0, row["t_return"]) if is_done else (inf, inf)
+        yield key, _Write(version, row["t_invoke"], returned, _is_update(row, key))
+
+
+def _is_update(row: Mapping[str, Any], key: str) -> bool:
+    if row["op"] != _COMMIT:
+        return row["op"] in (Op.APPEND.value, _ADD)
+    if (lifetimes_ms := row.get("lifetimes_ms")) is not None:
+        return lifetimes_ms.get(key, 0) is None
+    # Without that column, as in a run of release 2.3, an add looks like a conditional put.
+    return row["status"] != Outcome.OK.value or row.get("conditions") is None or key in row["conditions"]
 
 
 def updated_keys(rows: Sequence[Mapping[str, Any]]) -> set[str]:
     """Returns the keys that may have been appended or added to. Such a write may keep the key's lease or expiry."""
-    updated = {key for row in rows for key in _updated(row)}
-    return updated | {key for row in rows if row["op"] == _COMMIT for key in _perhaps_added(row)}
+    return _Keys(rows).updated
 
 
-def _perhaps_added(row: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the keys to which a commit may have added. Its row shows an add as a conditional put."""
-    conditions = row.get("conditions") or {}
-    parts = row.get("parts") or {}
-    return (key for key, (_, fingerprint) in parts.items() if key in conditions or fingerprint == UNKNOWN_VALUE)
-
-
-def _updated(row: Mapping[str, Any]) -> Iterable[str]:
-    """Returns the keys that the row may have appended or added to. In a commit's row, an add is a conditional put."""
-    if row["op"] != _COMMIT:
-        return (row["key"],) if row["op"] in (Op.APPEND.value, _ADD) else ()
-    is_done = row["status"] == Outcome.OK.value
-    return (key for key in row.get("parts") or () if not is_done or key in (row.get("conditions") or ()))
-
-
-def _expiry(call: Call, *, is_inherited: bool) -> Iterator[Call]:
-    """Models the expiry of a write: a delete of that version, which happens at any time or never. `is_inherited`: later
-    appends or adds may keep the lease or the expiry, so the delete may meet any version."""
-    if (
-        call.op in (Op.PUT, Op.APPEND)
-        and call.outcome is not Outcome.NOT_DONE
-        and isinstance(call.result, Written | None)
-    ):
-        version = None if call.result is None or is_inherited else call.result.version
-        yield replace(
-            call,
-            op_id=f"{call.op_id} end of lease",
-            op=Op.DELETE,
-            returned=None,
-            outcome=Outcome.UNKNOWN,
-            value=UNSEEN,
-            if_version=version,
-            result=None,
-        )
+def _expiry(row: Mapping[str, Any], write: Call, keys: _Keys) -> Iterator[Call]:
+    """Yields the expiry of a write, if it has one: a delete that happens at any time after its lifetime, or never."""
+    lifetime_ms = 0 if row.get("lifetimes_ms") is None else row["lifetimes_ms"].get(write.key)
+    may_have_happened = write.outcome is Outcome.UNKNOWN or isinstance(write.result, Written)
+    if lifetime_ms is None or write.op not in (Op.PUT, Op.APPEND) or not may_have_happened:
+        return
+    stays_ms = max(0, TTL_SHARE_MIN * lifetime_ms - TTL_ROUNDING_MS)
+    expiry = Call(
+        op_id=f"{write.op_id} expiry",
+        client=write.client,
+        op=Op.DELETE,
+        key=write.key,
+        invoked=min(write.invoked + round(stays_ms * 1e6), INT64_MAX),
+        returned=None,
+        outcome=Outcome.UNKNOWN,
+    )
+    if not isinstance(write.result, Written):
+        yield expiry
+    elif write.key in keys.updated:  # later versions may inherit the expiry, until a put replaces the key
+        yield replace(expiry, version_max=keys.before_next_put(write.key, write.result.version))
+    else:
+        yield replace(expiry, if_version=write.result.version)
 
 
 def unnamed_writes(rows: Iterable[Mapping[str, Any]]) -> int:
@@ -324,31 +404,8 @@ KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE, _DELETE_PREFIX})
 _NOT_DONE: Final = Outcome.NOT_DONE.value
 
 
-def _gone_since(rows: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    """Maps keys to the time after which they are missing permanently: the earliest return of a delete that began after
-    all of the key's writes had returned."""
-    last_write_returned: defaultdict[str, float] = defaultdict(lambda: -inf)
-    deletes = []
-    for row in rows:
-        if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value:
-            deletes.append(row)
-        elif row["op"] in _WRITES and row["status"] != _NOT_DONE:
-            returned = row["t_return"] if row["status"] == Outcome.OK.value else inf
-            for key in row.get("parts") or (row["key"],):
-                last_write_returned[key] = max(returned, last_write_returned[key])
-    gone: dict[str, int] = {}
-    for row in deletes:
-        key, returned = row["key"], row["t_return"]
-        if row["t_invoke"] > last_write_returned[key]:
-            gone[key] = min(returned, gone.get(key, returned))
-    return gone
-
-
-def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> Iterator[Call]:
-    """Yields the history's calls for one recorded operation: none, one or several.
-
-    `keys` are all keys of the history, sorted. `gone` maps keys to the time after which they are missing permanently.
-    """
+def _calls(row: Mapping[str, Any], keys: _Keys) -> Iterator[Call]:
+    """Yields the history's calls for one recorded operation: none, one or several."""
     outcome = Outcome(row["status"])
     returned = row.get("t_return")
     call = partial(
@@ -374,11 +431,10 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
             yield from _calls_of_commit(row, partial(call, outcome=outcome))
     elif row["op"] == _DELETE_PREFIX:
         if outcome is not Outcome.NOT_DONE:
-            for key in _covered(row["scanned"], keys, row["scanned"].get("until")):
-                yield call(op=Op.DELETE, key=key, outcome=Outcome.UNKNOWN, returned=None)
+            yield from _calls_of_delete_prefix(row, keys, call)
     elif row["op"] in _SEVERAL:
         op = _SEVERAL[row["op"]]
-        parts = _missing_from_scan(row, keys, gone) | (row.get("parts") or {})  # what a scan found overrides "missing"
+        parts = _missing_from_scan(row, keys) | (row.get("parts") or {})  # what a scan found overrides "missing"
         for key, (version, fingerprint) in parts.items():
             value = _value(fingerprint)
             is_read = op is Op.GET
@@ -392,10 +448,35 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
             )
 
 
+def _calls_of_delete_prefix(row: Mapping[str, Any], keys: _Keys, call: Callable[..., Call]) -> Iterator[Call]:
+    """Yields the deletes of one step. The first step removes all keys in its range. A later one keeps those that were
+    written since the first, so where that may have happened, its delete has an unknown outcome."""
+    scanned, newest = row["scanned"], _number(row.get("version"))
+    is_range_known = row["status"] == Outcome.OK.value and "until" in scanned
+
+    def is_removed(key: str) -> bool:
+        if newest is None:  # a run of release 2.3 lacks it in later steps too
+            return scanned.get("start_after") is None
+        return not keys.may_exceed(key, newest, row["t_return"])
+
+    for key in _covered(scanned, keys.names, scanned.get("until")):
+        delete = partial(call, op=Op.DELETE, key=key)
+        if is_range_known and is_removed(key):
+            yield delete(outcome=Outcome.OK, result=Deleted(found=None))
+        else:
+            yield delete(op_id=f"{row['op_id']} perhaps", outcome=Outcome.UNKNOWN, returned=None, version_max=newest)
+
+
 def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
-    """Returns the calls of a commit: a conditional write for each changed key, and a read for each other condition."""
+    """Returns the calls of a commit: a conditional write for each changed key, and a read for each other condition.
+
+    A condition that has failed becomes a conditional put that was rejected."""
     parts, conditions = row.get("parts") or {}, row.get("conditions") or {}
     is_done = row["status"] == Outcome.OK.value
+    if row.get("found") is False:
+        for key, version in conditions.items() if is_done else ():
+            yield call(op=Op.PUT, key=key, if_version=version, result=Mismatch(current=None))
+        conditions = {}
     for key, (version, fingerprint) in parts.items():
         change = partial(call, key=key, if_version=conditions.get(key))
         if fingerprint is not None:
@@ -408,7 +489,7 @@ def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Itera
             yield call(op=Op.GET, key=key, result=Found(value=UNSEEN, version=conditions[key]))
 
 
-def _missing_from_scan(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int]) -> dict[str, list[Any]]:
+def _missing_from_scan(row: Mapping[str, Any], keys: _Keys) -> dict[str, list[Any]]:
     """Returns a part that says "missing" (version 0) for each key in a scan's range; nothing for another operation.
 
     Keys that were gone permanently when the scan began are left out.
@@ -417,8 +498,8 @@ def _missing_from_scan(row: Mapping[str, Any], keys: Sequence[str], gone: Mappin
     if scanned is None or found is None or "more" not in scanned:  # the row does not say what the scan covered
         return {}
     # If more pages follow, this page's range ends at the last key that it found.
-    covered_keys = _covered(scanned, keys, max(found) if scanned["more"] else None)
-    return {key: [0, None] for key in covered_keys if gone.get(key, inf) >= row["t_invoke"]}
+    covered_keys = _covered(scanned, keys.names, max(found) if scanned["more"] else None)
+    return {key: [0, None] for key in covered_keys if keys.gone_since.get(key, inf) >= row["t_invoke"]}
 
 
 def _covered(scanned: Mapping[str, Any], keys: Sequence[str], last: str | None) -> Iterator[str]:

@@ -10,7 +10,8 @@ supplies the model in Go.
 
 - `ClientId`: a client of Porcupine waits for its answer before it asks again, and ours need not. So one of our clients
   gets as many ids as it has overlapping calls. An id is not used again after a call of unknown outcome.
-- `Input`: `value` of put and append only. `if_version` where there was a condition.
+- `Input`: `value` of put and append only. `if_version` where there was a condition. `version_max` for a delete that
+  removes no higher version, such as an expiry.
 - `Output` by what happened. get: `found`, `version`, and `value` if found. put, append: `version`. delete: `found`,
   null where it was not written down. A rejection has the status `version_mismatch`, with `current` (0: missing; null:
   not written down), or `wrong_type`. A call of unknown outcome has the status `unknown` and nothing else, and its
@@ -87,6 +88,8 @@ def _input(call: Call) -> dict[str, Any]:
         asked["value"] = _value(call.value)
     if call.if_version is not None:
         asked["if_version"] = call.if_version
+    if call.version_max is not None:
+        asked["version_max"] = call.version_max
     return asked
 
 

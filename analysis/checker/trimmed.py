@@ -8,7 +8,7 @@ Then so has the history below, by the part of that order which follows the cut. 
 3. An operation that ended before the cut with a known outcome is left out. Its effect is part of the state in 1.
 4. Any other write has taken effect before the cut, or after it, or never. It becomes a write of unknown outcome that
    begins at the cut. For the deleted writes of unknown outcome, the recorder has kept events (recording/writer.py).
-   A read that began before the cut is left out.
+   What it wrote may expire at once, if it has a time to live. A read that began before the cut is left out.
 5. A key of the state in 1 may have a lease or an expiry, so it may vanish once, until a put replaces it. This applies
    only to a run that has ever written such a key.
 
@@ -33,7 +33,7 @@ def rows_after(rows: Iterable[dict[str, Any]], cut_ns: int) -> Iterator[dict[str
         elif row["op"] in WRITE_OPS and (
             row["status"] == "unknown" or (row["status"] == "ok" and row["t_return"] >= cut_ns)
         ):
-            yield row | {"status": "unknown", "t_invoke": cut_ns, "t_return": None}
+            yield row | {"status": "unknown", "t_invoke": cut_ns, "t_return": None, "lifetimes_ms": None}
 
 
 def earlier_expiries(rows: Sequence[dict[str, Any]], calls: Iterable[Call], cut_ns: int) -> Iterator[Call]:

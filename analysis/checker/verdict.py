@@ -191,7 +191,7 @@ def check_run(
 def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
     """Counts the operations that are no part of the history, by kind. The most frequent kind comes first."""
     is_stale = ops["consistency"].isin(["stale"])
-    names_no_keys = ops[["key", "parts"]].isna().all(axis=1) & ~ops["op"].isin(["delete_prefix"])
+    names_no_keys = ops["key"].isna() & ops["parts"].isna() & ~ops["op"].isin(["delete_prefix"])
     compares_no_version = ops["op"].isin(["compare"]) & (ops["conditions"].fillna("{}") == "{}")
     is_unrecorded = ops["status"].isin(["ok"]) & (names_no_keys | compares_no_version)
     counts = Counter(map(str, ops.loc[~is_stale & (is_unrecorded | ~ops["op"].isin(KEYED)), "op"]))
@@ -227,7 +227,7 @@ def _check_history(run: Run, deadline: CheckDeadline, states_max: int, progress:
     bound_ns = clock_bound(run, "ops")
     if not bound_ns:
         return judge(run, deadline)
-    corrected = judge(_widened(run, 0), CheckDeadline(deadline.left_s / 2))
+    corrected = judge(run, CheckDeadline(deadline.left_s / 2))
     if corrected.judgement is Judgement.OK:
         return corrected
     widened = judge(_widened(run, bound_ns), deadline)
@@ -243,10 +243,9 @@ def _check_history(run: Run, deadline: CheckDeadline, states_max: int, progress:
 
 
 def _widened(run: Run, by_ns: int) -> Run:
-    """Moves both ends of each call outwards. A call during which its clock was set back lasts no time at first."""
-    invoked, returned = run.ops["t_invoke"], run.ops["t_return"]
-    duration_ns = (returned - invoked).clip(lower=0)
-    return replace(run, ops=run.ops.assign(t_invoke=invoked - by_ns, t_return=invoked + duration_ns + by_ns))
+    """Returns the run with each call beginning `by_ns` earlier and ending `by_ns` later."""
+    ops = run.ops
+    return replace(run, ops=ops.assign(t_invoke=ops["t_invoke"] - by_ns, t_return=ops["t_return"] + by_ns))
 
 
 class _Findings(NamedTuple):

@@ -9,6 +9,7 @@ By definition, a history is linearizable if its calls can be put into a sequence
    a. Each write takes a higher number than the write before, and an acknowledged write takes its recorded number.
    b. Each call finds the version that it has seen or required, and each delete finds its key.
    c. Each read returns the value that the puts and appends have left.
+   d. A condition that has failed is the first call of its operation, and finds another version than it names.
 
 `is_linearization` tests these properties and nothing else. So True proves that the history is linearizable, however
 the order was found. False proves nothing, because another order may do. A bug in the proposal can thus cost time, but
@@ -29,6 +30,7 @@ from raft_actors.analysis.checker.call_table import (
     ANY_VERSION,
     APPEND,
     DELETE,
+    NO_VERSION,
     PUT,
     READ,
     UNRECORDED,
@@ -83,6 +85,10 @@ def _results_follow(calls: CallTable, order: Array, numbers: Array, deadline: Ch
     exists = (latest >= 0) & (keys[latest] == keys) & (effects[latest] != DELETE)
     versions = np.where(exists, numbers[steps[latest]], 0)
     if ((required != ANY_VERSION) & (required != versions)).any() or ((effects == DELETE) & ~exists).any():
+        return False
+
+    is_first = np.diff(calls.operations[order], prepend=-1) != 0
+    if (calls.refuted[steps] == versions).any() or (calls.refuted[order[~is_first]] != NO_VERSION).any():
         return False
 
     # The value after each write is the one that was put. Otherwise any of its reads tells it, and all must agree.

@@ -10,12 +10,13 @@ gets some columns when the request is sent. The functions that take a `result` a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol import results
+from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
 from raft_actors.kv.protocol.queues import decode_granted
 from raft_actors.kv.protocol.results import Added, Committed
@@ -39,13 +40,13 @@ def no_columns(result: bytes) -> Row:
 # -- one key ----------------------------------------------------------------------------------------------------------
 
 
-def written(key: str, value: Encoded, if_version: int | None, lease_id: int, expires: bool = False) -> Row:
+def written(key: str, value: Encoded, if_version: int | None, lease_id: int, ttl_ms: int = 0) -> Row:
     """Columns of a put or an append."""
     return {
         "key": key,
         "if_version": if_version,
         **_size_and_value(value),
-        **_lifetime_columns(bool(lease_id), expires),
+        **_common_lifetime((key,), lease_id, ttl_ms),
     }
 
 
@@ -143,11 +144,13 @@ def page_columns(prefix: str, start_after: str | None, result: bytes) -> Row:
     return {"parts": _parts(page.items), "scanned": scanned}
 
 
-def prefix_columns(prefix: str, after: bytes | None, result: bytes | None = None) -> Row:
-    """Columns of a step of `delete_prefix`: the range in which it may remove keys. The result tells where that ends."""
+def prefix_columns(prefix: str, after: bytes | None, newest: int | None, result: bytes | None = None) -> Row:
+    """Columns of a step of `delete_prefix`: the range in which it may remove keys. The result tells where that ends.
+
+    `newest`: the highest version that the step removes; None for the first step, which removes any."""
     last = None if result is None else results.decode_prefix_deleted(result).last
     start_after, until = (None if key is None else key.decode() for key in (after, last))
-    return {"scanned": {"prefix": prefix, "start_after": start_after, "until": until}}
+    return {"version": newest, "scanned": {"prefix": prefix, "start_after": start_after, "until": until}}
 
 
 def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
@@ -162,13 +165,14 @@ class BatchRecord:
     """Columns of a put_many."""
 
     values: Mapping[str, Encoded]
-    has_lease: bool
+    lease_id: int
+    ttl_ms: int
     decode: Callable[[bytes], dict[str, int]]
-    expires: bool = False
 
     def asked(self) -> Row:
         size = sum(value.size_bytes for value in self.values.values())
-        return {"value_size": size, "parts": self._parts({}), **_lifetime_columns(self.has_lease, self.expires)}
+        lifetime = _common_lifetime(self.values, self.lease_id, self.ttl_ms)
+        return {"value_size": size, "parts": self._parts({}), **lifetime}
 
     def answered(self, result: bytes) -> Row:
         return {"parts": self._parts(self.decode(result))}
@@ -182,29 +186,42 @@ class BatchRecord:
 @dataclass(slots=True)
 class CommitRecord:
     """Columns of a commit. `parts` maps each changed key to its new version and its value, which is None for a
-    deletion. The changed keys are known before the result only if `otherwise` is empty."""
+    deletion. Until the result tells which branch was taken, `parts` is `then`, and the row has `otherwise` too."""
 
+    conditions: Sequence[tuple[ConditionKind, str, Any]]
     versions: Mapping[str, int]
     """The versions that the conditions require."""
     then: Mapping[str, Encoded | None]
     otherwise: Mapping[str, Encoded | None]
-    has_lease: bool
+    leased_keys: Collection[str]
+    ttls_ms: Mapping[str, int]
     decode: Callable[[bytes], Committed]
-    expires: bool = False
 
     def asked(self) -> Row:
-        parts = None if self.otherwise else self._parts(self.then, {})
-        return {"conditions": self._conditions(), "parts": parts, **_lifetime_columns(self.has_lease, self.expires)}
+        otherwise = self._parts(self.otherwise, {})
+        return {
+            "conditions": self._required(),
+            "parts": None if otherwise is None else self._parts(self.then, {}),
+            "otherwise": otherwise or None,
+            **_lifetime_columns(self.leased_keys, self.ttls_ms),
+        }
 
     def answered(self, result: bytes) -> Row:
-        """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
         committed = self.decode(result)
-        changes = self.then if committed.held else self.otherwise
-        conditions = self._conditions() if committed.held else {}
-        return {"found": committed.held, "conditions": conditions, "parts": self._parts(changes, committed.versions)}
+        return {
+            "found": committed.held,
+            "conditions": self._required() if committed.failed is None else self._refuted(committed.failed),
+            "parts": self._parts(self.then if committed.held else self.otherwise, committed.versions),
+            "otherwise": None,
+        }
 
-    def _conditions(self) -> Row | None:
+    def _required(self) -> Row | None:
         return dict(self.versions) if _fits_in_a_row(self.versions) else None
+
+    def _refuted(self, failed: int) -> Row:
+        """Returns the version that a key did not have, if that is why the condition with this index has failed."""
+        kind, key, operand = self.conditions[failed]
+        return {key: operand} if kind is ConditionKind.VERSION_IS else {}
 
     def _parts(self, changes: Mapping[str, Encoded | None], versions: Mapping[str, int]) -> Row | None:
         if not _fits_in_a_row(changes):
@@ -223,7 +240,11 @@ class TransactRecord:
     decode: Callable[[bytes], tuple[Committed, dict[str, Added]]]
 
     def asked(self) -> Row:
-        return _extended(self.commit_asked(), parts={key: [None, UNKNOWN_VALUE] for key in self.counters})
+        return _extended(
+            self.commit_asked(),
+            parts={key: [None, UNKNOWN_VALUE] for key in self.counters},
+            lifetimes_ms=dict.fromkeys(self.counters),
+        )
 
     def answered(self, result: bytes) -> Row:
         sums = self.decode(result)[1].items()
@@ -243,8 +264,17 @@ def _extended(row: Row, **columns: Row) -> Row:
     }
 
 
-def _lifetime_columns(has_lease: bool, expires: bool) -> Row:
-    return ({"leased": True} if has_lease else {}) | ({"expires": True} if expires else {})
+def _common_lifetime(keys: Collection[str], lease_id: int, ttl_ms: int) -> Row:
+    """Columns of keys that all have one lease and one time to live. 0 stands for none."""
+    if not (lease_id or ttl_ms):
+        return {}
+    return _lifetime_columns(keys if lease_id else (), dict.fromkeys(keys, ttl_ms) if ttl_ms else {})
+
+
+def _lifetime_columns(leased_keys: Collection[str], ttls_ms: Mapping[str, int]) -> Row:
+    lifetimes_ms = {**ttls_ms, **dict.fromkeys(leased_keys, 0)}  # a lease may end at once
+    flags = ({"leased": True} if leased_keys else {}) | ({"expires": True} if ttls_ms else {})
+    return {**flags, "lifetimes_ms": lifetimes_ms if _fits_in_a_row(lifetimes_ms) else None}
 
 
 def _size_and_value(value: Encoded) -> Row:

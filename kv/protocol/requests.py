@@ -252,9 +252,10 @@ class Requests:
         data = commands.encode_put(key, encoded, if_version=if_version, lease_id=lease_id, limits=self.limits)
         if key.startswith(self.reserved):  # saves a call for each put
             self.require_unreserved((key,))
-        if ttl_s is not None:
-            data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
-        known = key, encoded, if_version, lease_id, ttl_s is not None
+        ttl_ms = 0 if ttl_s is None else key_ttl_ms(ttl_s)
+        if ttl_ms:
+            data = commands.encode_expiring(ttl_ms, data)
+        known = key, encoded, if_version, lease_id, ttl_ms
         decode = _notifying_lease(lease, LeaseEnded, results.decode_version)
         return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, (key,))
 
@@ -279,7 +280,7 @@ class Requests:
         prefix = plain(prefix)
         after, newest = (None, None) if before is None else (before.last, before.newest)
         data = commands.encode_delete_prefix(prefix, after, newest, limits=self.limits)
-        columns = partial(rows.prefix_columns, prefix, after)
+        columns = partial(rows.prefix_columns, prefix, after, newest)
         return StoreRequest(
             "delete_prefix",
             data,
@@ -340,10 +341,11 @@ class Requests:
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_put_many(encoded, lease_id=lease_id, limits=self.limits)
         self.require_unreserved(encoded)
-        if ttl_s is not None:
-            data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
+        ttl_ms = 0 if ttl_s is None else key_ttl_ms(ttl_s)
+        if ttl_ms:
+            data = commands.encode_expiring(ttl_ms, data)
         decode = partial(results.decode_versions, keys=tuple(encoded))
-        record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
+        record = rows.BatchRecord(encoded, lease_id, ttl_ms, decode)
         read = _notifying_lease(lease, LeaseEnded, decode)
         return StoreRequest(
             "put_many", data, read, row=record.asked, measure=record.answered, count=len(encoded), keys=tuple(encoded)
@@ -398,7 +400,7 @@ class Requests:
             elif kind is ConditionKind.RANGE_IS:
                 count += operand.key_count
         decode = partial(results.decode_committed, then=tuple(then), otherwise=tuple(otherwise))
-        record = rows.CommitRecord(versions, then, otherwise, bool(leases), decode, bool(ttls_ms))
+        record = rows.CommitRecord(conditions, versions, then, otherwise, leases, ttls_ms, decode)
         if changed:
             request = StoreRequest("commit", data, decode, None, record.asked, (), record.answered, keys)
             request.changed, request.count = changed, count

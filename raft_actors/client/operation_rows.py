@@ -164,7 +164,7 @@ class Records:
             status, error, columns = failure.outcome, failure.code, failure.columns
         row |= {
             "status": status,
-            "t_return": t_return,
+            "t_return": max(t_return, row["t_invoke"]),  # another thread may have just set the clock back
             "attempts": report.attempts,
             "server": report.server,
             "leader": report.leader,

@@ -35,7 +35,7 @@ from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.process import StallGauge
 from raft_actors.recording.recorder import RowBuffer, RunClock, compare
-from raft_actors.recording.schema import STALL, STALL_MS_MIN, Row
+from raft_actors.recording.schema import INT64_MIN, STALL, STALL_MS_MIN, Row
 from raft_actors.system import boot_id
 
 if TYPE_CHECKING:  # the caller of a store that is not recorded need not load it
@@ -76,6 +76,8 @@ class RemoteRecorder:
         self._fingerprinter = fingerprinter
         self._bound_ns = 0
         """The clock's error bound."""
+        self._corrected_at_ns = INT64_MIN
+        """The time before the last correction. A clock that is set back waits there, so that rows keep their order."""
         self._compare_at_s = math.inf
         """When to compare the clocks again; never if the recorder is on this machine."""
         if clock.boot_id != boot_id():
@@ -110,7 +112,7 @@ class RemoteRecorder:
         return not self.closed and connection() == self._connection and bool(self._actor == actor)
 
     def now_ns(self) -> int:
-        return self._clock.now_ns()
+        return max(self._clock.now_ns(), self._corrected_at_ns)
 
     def begin_heartbeats(self, *work: OpenWork) -> str:
         """From now on sends a message every second, even without rows, so that the run shows until when this process
@@ -133,6 +135,8 @@ class RemoteRecorder:
         ahead_ns, bound_ns = compare(
             self._clock.now_ns, lambda: int(result_of(self._actor.now_ns.remote(), ANSWER_TIMEOUT_S))
         )
+        if not first:
+            self._corrected_at_ns = self.now_ns()
         self._clock = self._clock.shifted(ahead_ns)
         self._bound_ns = max(self._bound_ns, bound_ns + (0 if first else abs(ahead_ns)))
         self._compare_at_s = time.monotonic() + COMPARE_S

@@ -158,9 +158,10 @@ class Fingerprinter:
     def _replace_values(self, row: Row) -> None:
         if type(value := row.get("value")) is RawValue:
             row["value"] = self._fingerprint(row["key"], value)
-        for key, part in (row.get("parts") or {}).items():
-            if type(part[1]) is RawValue:
-                part[1] = self._fingerprint(key, part[1])
+        for column in ("parts", "otherwise"):
+            for key, part in (row.get(column) or {}).items():
+                if type(part[1]) is RawValue:
+                    part[1] = self._fingerprint(key, part[1])
 
     def _fingerprint(self, key: str, value: RawValue) -> str:
         if self.reveals_values and not key.startswith(DURABLE_KEYS):
@@ -179,7 +180,7 @@ class Fingerprinter:
             row["scanned"] = (scanned if is_in_order else {}) | {"prefix": self._renamed(scanned["prefix"])}
         if key := row.get("key"):
             row["key"] = self._renamed(key)
-        for column in ("parts", "conditions"):
+        for column in ("parts", "otherwise", "conditions", "lifetimes_ms"):
             if by_key := row.get(column):
                 row[column] = {self._renamed(key): each for key, each in by_key.items()}
 

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 14
+RUN_FORMAT: Final = 15
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -168,7 +168,8 @@ OPS: Final = FrameSchema(
         _count("term", "the term in which it was answered"),
         _count(
             "version",
-            "the version read or written, of a delete its number; when rejected for it, the one there is (0: none)",
+            "the version read or written, of a delete its number; when rejected for it, the one there is (0: none);"
+            " of a later step of delete_prefix, the highest version that it removes",
         ),
         Column("error", "`code` of the error it ended with"),
         _count("value_size", "size of the encoded value, written or read", "bytes"),
@@ -185,13 +186,25 @@ OPS: Final = FrameSchema(
             " [number, null] for one that a commit removed,"
             ' [null, "?"] for a counter whose sum is not known; null for too many keys',
         ),
-        _details("conditions", "the versions by key that a commit depended on; 0 for a missing key"),
+        _details("otherwise", "like `parts`, the other branch of a commit without an answer", since_format=15),
+        _details(
+            "conditions",
+            "the versions by key that a commit depended on; 0 for a missing key. If `found` is false, the one that the"
+            " key did not have",
+        ),
         _flag(
             "leased",
             "whether what was written goes with a lease, which appends and adds keep: it may be gone later "
             "although no row removes it",
         ),
         _flag("expires", "whether what was written has a time to live, which appends and adds keep"),
+        _details(
+            "lifetimes_ms",
+            "by key, how long what was written stays at least: its time to live, or 0 with a lease; null for a counter,"
+            " which keeps its own. A key that stays permanently is left out",
+            "ms",
+            since_format=15,
+        ),
         _details(
             "scanned",
             "where a scan looked: `prefix`, `start_after`, and whether there was `more` after its last key;"

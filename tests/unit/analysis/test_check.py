@@ -417,11 +417,6 @@ class TestIncompleteRuns:
         assert result.exit_code == 0
         assert "to 1.50 ms, so a violation that is shorter than 3.00 ms can pass" in result.stdout
 
-    def test_a_clock_may_be_set_back_during_a_call(self) -> None:
-        run = run_of([PUT, AGAIN | {"t_return": 8}, GOOD[2], op("put", 30, status="unknown", t_return=None)])
-        run.meta["clock_bounds_ns"] = {"ops": 4}
-        assert analysis.check_run(run).judgement is Judgement.OK
-
     def test_a_killed_client_turns_illegal_into_unknown_but_keeps_ok(self, tmp_path: Path) -> None:
         unexplained = op("get", 30, "a", version=9, value=A, found=True, consistency="linearizable")
         for rows, without, judgement in (
@@ -468,7 +463,8 @@ class TestIncompleteRuns:
         path = recorded(tmp_path / "run", [*GOOD, op("put_many", 20, None), *reads], began="created")
         result = invoke(path)
         assert result.exit_code == 3
-        _, gap, explained = result.stdout.splitlines()
+        _, gap, explained, unchecked = result.stdout.splitlines()
+        assert unchecked == "The check did not cover 1 operation: 1 put_many."
         assert "name no keys" in gap
         assert explained.startswith("that may be why 7 things look wrong, the first of them: key 'a'")
         assert len(json.loads(invoke(path, "--format", "json").stdout)["failing"]) == 6

@@ -53,7 +53,7 @@ def is_confirmed(ops: pd.DataFrame) -> bool:
 
 KEYS: Final = ("a", "ab", "b")
 BODIES: Final = (b"x", b"y", b"zz")
-KINDS: Final = ("put", "append", "delete", "put_many", "commit", "get", "get", "get_many", "scan")
+KINDS: Final = ("put", "append", "delete", "put_many", "commit", "get", "get", "get_many", "scan", "compare")
 HISTORIES: Final = 400
 
 
@@ -88,7 +88,11 @@ class Store:
                 return {"parts": {each: self._write(each, body) for each in keys}}
             case "commit":
                 changes = {each: self._write(each, random.choice((body, body, None))) for each in keys}
-                return {"conditions": {key: version}, "parts": changes}
+                is_held = random.random() < 0.7
+                refuted = random.choice([each for each in range(self._count + 2) if each != version])
+                return {"found": is_held, "conditions": {key: version if is_held else refuted}, "parts": changes}
+            case "compare":
+                return {"found": not version, "conditions": {key: 0}, "parts": {}}
             case "get_many":
                 return {"parts": {each: self._read(each) for each in keys}}
         found = {each: self._read(each) for each in sorted(self.stored) if each.startswith(self._keys[0])}
@@ -117,8 +121,9 @@ def history(random: Random, form: Form, prefix: str, timeout_share: float) -> It
         row |= {"t_invoke": moment - random.randrange(spread), "t_return": moment + random.randrange(spread)}
         if op in KINDS[:5] and row["status"] == "ok" and random.random() < timeout_share:
             parts = {key: [None, value] for key, (_, value) in row.get("parts", {}).items()}
+            column = "otherwise" if op == "commit" and not row["found"] else "parts"
             row |= {"status": "unknown", "t_return": row["t_invoke"], "version": None, "found": None}
-            row |= {"parts": parts or None}
+            row |= {"parts": {}, column: parts or None}
             store.stored = random.choice((before, store.stored, store.stored))
         yield row
 

@@ -63,6 +63,18 @@ def test_a_process_that_ends_sends_its_last_rows() -> None:
     assert (ended.returncode, ended.stdout) == (3, "xxxxx"), ended.stderr
 
 
+def test_a_correction_never_sets_the_time_of_rows_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that returned before it began would make the whole run unloadable."""
+    hour_ns = 3600 * 10**9
+    monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
+    monkeypatch.setattr(remote_recorder, "compare", lambda *_: (-hour_ns, 1))
+    rows = RemoteRecorder("g", None, replace(RunClock.start(), boot_id="another"), Fingerprinter())
+    invoked_ns = rows.now_ns()
+    assert invoked_ns < -hour_ns / 2, "the first correction precedes all rows, and applies in full"
+    rows._compare()
+    assert rows.now_ns() >= invoked_ns
+
+
 def test_rows_dropped_from_a_full_buffer_are_reported_to_the_recorder(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[tuple[dict[str, int], dict[str, int]]] = []
 
