@@ -46,7 +46,7 @@ def judged(run: Run, rows: dict[str, list[Row]]) -> Judgement:
 @contextmanager
 def timing_out(sim: Any, method: str) -> Iterator[None]:
     """The store executes the block's call, but the caller never learns that."""
-    sim.faults.drop(reply=1, src="call", method=method)
+    sim.faults.drop(reply=1, dst="call", method=None if method == "all" else method)
     with pytest.raises((kv.Timeout, kv.NoQuorum)):
         yield
     sim.faults.heal()
@@ -76,7 +76,8 @@ def true_run(call: Callable[[Any, Given], object], lost_replies: str | None = No
         lease = sim.connect("lease").lease()
         with timing_out(sim, lost_replies) if lost_replies else suppress(kv.VersionMismatch):
             call(store, Given(versions[A], lease))
-        sim.connect("gap").put_many(dict.fromkeys("vwxyz", 1))
+        # Queues take write numbers too. Without such a gap, the versions alone would rule out every removal.
+        sim.connect("gap").queue("gap").put_nowait_batch(range(5))
         sim.connect("after").get_many([*KEYS, OTHER])
         sim.connect("later").put_many(dict.fromkeys(KEYS, "later"))
         sim.connect("last").get_many(KEYS)
@@ -193,7 +194,7 @@ def test_a_planted_fault_is_found_unless_the_table_says_why_not(name: str) -> No
     assert passing_faults(answered) == set(case.passes)
 
     is_write = answered.ops.query("client == 'call'")["op"].isin(WRITE_OPS).any()
-    timed_out = true_run(case.call, lost_replies="submit" if is_write else "*")
+    timed_out = true_run(case.call, lost_replies="submit" if is_write else "all")
     expected = {*case.passes, *case.passes_timed_out} if is_write else {"stale"}
     assert passing_faults(timed_out) - {"lost"} == expected
 
@@ -201,7 +202,6 @@ def test_a_planted_fault_is_found_unless_the_table_says_why_not(name: str) -> No
 def passing_faults(run: Run) -> set[str]:
     assert analysis.check_run(run).judgement is Judgement.OK
     true_rows, passing = rows_by_client(run), set()
-    del true_rows["gap"]  # without free numbers, the versions alone would rule out every removal
     for fault in FAULTS:
         plant(fault, rows := deepcopy(true_rows))
         if rows != true_rows and judged(run, rows) is not Judgement.ILLEGAL:
