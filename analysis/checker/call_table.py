@@ -172,12 +172,9 @@ def _integers(column: pd.Series[Any], null: int) -> Array:
 
 
 def _context(ops: pd.DataFrame, is_simple: Array, rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yields the simple rows on which the calls of `rows` may depend: the deletes, and each key's last of each kind.
-
-    Without the other rows, a step of `delete_prefix` may seem sure to remove a key. That only makes it harder to pass.
-    """
+    """Yields the simple rows on which the calls of `rows` may depend: the deletes, and each key's last of each kind."""
     if any(row["scanned"] or row["leased"] or row["expires"] for row in rows):
-        simple = ops.loc[is_simple, ["op", "key", "status", "version", "t_invoke", "t_return"]].sort_values("t_return")
+        simple = ops.loc[is_simple, ["op", "key", "status", "t_invoke", "t_return"]].sort_values("t_return")
         is_needed = (simple["op"] == "delete") | ~simple.duplicated(["op", "key"], keep="last")
         yield from rows_of(simple[is_needed], list(simple.columns))
 

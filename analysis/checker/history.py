@@ -198,7 +198,7 @@ class Call:
     result: Result | None = None
     """Result of a call whose outcome is OK."""
     version_max: int | None = None
-    """The highest version that a delete of unknown outcome may remove, such as the expiry of a key; None: any."""
+    """The highest version that a delete removes, if it stands for an expiry or a `delete_prefix`; None: any."""
 
     def row(self) -> dict[str, Any]:
         return {
@@ -249,7 +249,7 @@ def iter_calls(rows: Iterable[Mapping[str, Any]], context: Iterable[Mapping[str,
     """Like `calls_of`. `context` has further rows of the history, which yield no calls. The calls of a scan, of a
     `delete_prefix` and of an expiry depend on them."""
     checkable = [branch for row in rows if row.get("consistency") != "stale" for branch in _branches(row)]
-    keys = _Keys([*checkable, *context])
+    keys = KeyIndex([*checkable, *context])
     for row in checkable:
         for call in _calls(row, keys):
             yield call
@@ -268,13 +268,12 @@ class _Write(NamedTuple):
 
     version: float
     """Infinite if the outcome is unknown, and so is `returned`."""
-    invoked: int
     returned: float
     is_update: bool
     """Whether it may be an append or an add, which keeps the key's lease and expiry."""
 
 
-class _Keys:
+class KeyIndex:
     """What the whole history says about its keys. The calls of a scan, a `delete_prefix` and an expiry depend on it."""
 
     def __init__(self, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -289,20 +288,29 @@ class _Keys:
 
     @cached_property
     def writes(self) -> dict[str, list[_Write]]:
-        """Each key's writes, sorted by version."""
         writes = defaultdict(list)
         for row in self._rows:
             for key, write in _writes(row):
                 writes[key].append(write)
-        return {key: sorted(each) for key, each in writes.items()}
+        return dict(writes)
 
     @cached_property
     def updated(self) -> set[str]:
+        """The keys that may have been appended or added to."""
         return {key for key, writes in self.writes.items() if any(write.is_update for write in writes)}
 
     @cached_property
-    def _put_versions(self) -> dict[str, list[float]]:
-        return {key: [write.version for write in self.writes[key] if not write.is_update] for key in self.updated}
+    def _replacements(self) -> dict[str, list[float]]:
+        """The sorted numbers of each updated key's puts and deletes, which end its lease and its expiry."""
+        numbers = {key: [write.version for write in self.writes[key] if not write.is_update] for key in self.updated}
+        for row in self._deletes:
+            if row["key"] in numbers and row.get("version"):
+                numbers[row["key"]].append(row["version"])
+        return {key: sorted(each) for key, each in numbers.items()}
+
+    @cached_property
+    def _deletes(self) -> list[Mapping[str, Any]]:
+        return [row for row in self._rows if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value]
 
     @cached_property
     def gone_since(self) -> dict[str, int]:
@@ -310,22 +318,17 @@ class _Keys:
         after all of the key's writes had returned."""
         last_write_returned = {key: max(write.returned for write in writes) for key, writes in self.writes.items()}
         gone: dict[str, int] = {}
-        for row in self._rows:
-            if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value:
-                key, returned = row["key"], row["t_return"]
-                if row["t_invoke"] > last_write_returned.get(key, -inf):
-                    gone[key] = min(returned, gone.get(key, returned))
+        for row in self._deletes:
+            key, returned = row["key"], row["t_return"]
+            if row["t_invoke"] > last_write_returned.get(key, -inf):
+                gone[key] = min(returned, gone.get(key, returned))
         return gone
 
-    def before_next_put(self, key: str, version: int) -> int | None:
-        """Returns the number before an updated key's first acknowledged put above this version; None without one."""
-        versions = self._put_versions[key]
+    def inherited_until(self, key: str, version: int) -> int | None:
+        """Returns the highest version of an updated key that may have inherited this one's expiry; None: any."""
+        versions = self._replacements[key]
         at = bisect_right(versions, version)
         return int(versions[at]) - 1 if at < len(versions) and versions[at] < inf else None
-
-    def may_exceed(self, key: str, version: int, moment: int) -> bool:
-        """Whether the key may have had a higher version by that moment."""
-        return any(write.version > version and write.invoked <= moment for write in self.writes.get(key, ()))
 
 
 def _writes(row: Mapping[str, Any]) -> Iterator[tuple[str, _Write]]:
@@ -335,24 +338,19 @@ def _writes(row: Mapping[str, Any]) -> Iterator[tuple[str, _Write]]:
     is_done = row["status"] == Outcome.OK.value
     for key, (recorded, _) in parts.items():
         version, returned = (recorded or 0, row["t_return"]) if is_done else (inf, inf)
-        yield key, _Write(version, row["t_invoke"], returned, _is_update(row, key))
+        yield key, _Write(version, returned, _is_update(row, key))
 
 
 def _is_update(row: Mapping[str, Any], key: str) -> bool:
     if row["op"] != _COMMIT:
-        return row["op"] in (Op.APPEND.value, _ADD)
+        return row["op"] in (Op.APPEND.value, _ADD) and row.get("if_version") != 0
     if (lifetimes_ms := row.get("lifetimes_ms")) is not None:
         return lifetimes_ms.get(key, 0) is None
     # Without that column, as in a run of release 2.3, an add looks like a conditional put.
     return row["status"] != Outcome.OK.value or row.get("conditions") is None or key in row["conditions"]
 
 
-def updated_keys(rows: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Returns the keys that may have been appended or added to. Such a write may keep the key's lease or expiry."""
-    return _Keys(rows).updated
-
-
-def _expiry(row: Mapping[str, Any], write: Call, keys: _Keys) -> Iterator[Call]:
+def _expiry(row: Mapping[str, Any], write: Call, keys: KeyIndex) -> Iterator[Call]:
     """Yields the expiry of a write, if it has one: a delete that happens at any time after its lifetime, or never."""
     lifetime_ms = 0 if row.get("lifetimes_ms") is None else row["lifetimes_ms"].get(write.key)
     may_have_happened = write.outcome is Outcome.UNKNOWN or isinstance(write.result, Written)
@@ -370,8 +368,8 @@ def _expiry(row: Mapping[str, Any], write: Call, keys: _Keys) -> Iterator[Call]:
     )
     if not isinstance(write.result, Written):
         yield expiry
-    elif write.key in keys.updated:  # later versions may inherit the expiry, until a put replaces the key
-        yield replace(expiry, version_max=keys.before_next_put(write.key, write.result.version))
+    elif write.key in keys.updated:
+        yield replace(expiry, version_max=keys.inherited_until(write.key, write.result.version))
     else:
         yield replace(expiry, if_version=write.result.version)
 
@@ -404,7 +402,7 @@ KEYED: Final = frozenset({*_OPS, *_SEVERAL, _COMMIT, _COMPARE, _DELETE_PREFIX})
 _NOT_DONE: Final = Outcome.NOT_DONE.value
 
 
-def _calls(row: Mapping[str, Any], keys: _Keys) -> Iterator[Call]:
+def _calls(row: Mapping[str, Any], keys: KeyIndex) -> Iterator[Call]:
     """Yields the history's calls for one recorded operation: none, one or several."""
     outcome = Outcome(row["status"])
     returned = row.get("t_return")
@@ -448,23 +446,20 @@ def _calls(row: Mapping[str, Any], keys: _Keys) -> Iterator[Call]:
             )
 
 
-def _calls_of_delete_prefix(row: Mapping[str, Any], keys: _Keys, call: Callable[..., Call]) -> Iterator[Call]:
-    """Yields the deletes of one step. The first step removes all keys in its range. A later one keeps those that were
-    written since the first, so where that may have happened, its delete has an unknown outcome."""
+def _calls_of_delete_prefix(row: Mapping[str, Any], keys: KeyIndex, call: Callable[..., Call]) -> Iterator[Call]:
+    """Yields the deletes of one step. The first step removes any version, and a later one those up to `newest`.
+
+    No answer may have told on which side of `newest` a key was, so a later step also gets deletes of unknown outcome.
+    """
     scanned, newest = row["scanned"], _number(row.get("version"))
     is_range_known = row["status"] == Outcome.OK.value and "until" in scanned
-
-    def is_removed(key: str) -> bool:
-        if newest is None:  # a run of release 2.3 lacks it in later steps too
-            return scanned.get("start_after") is None
-        return not keys.may_exceed(key, newest, row["t_return"])
-
+    is_first = is_range_known and scanned.get("start_after") is None
     for key in _covered(scanned, keys.names, scanned.get("until")):
-        delete = partial(call, op=Op.DELETE, key=key)
-        if is_range_known and is_removed(key):
+        delete = partial(call, op=Op.DELETE, key=key, version_max=newest)
+        if is_first or (is_range_known and newest is not None):  # a run of release 2.3 lacks `newest`
             yield delete(outcome=Outcome.OK, result=Deleted(found=None))
-        else:
-            yield delete(op_id=f"{row['op_id']} perhaps", outcome=Outcome.UNKNOWN, returned=None, version_max=newest)
+        if not is_first:
+            yield delete(op_id=f"{row['op_id']} perhaps", outcome=Outcome.UNKNOWN, returned=None)
 
 
 def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
@@ -489,7 +484,7 @@ def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Itera
             yield call(op=Op.GET, key=key, result=Found(value=UNSEEN, version=conditions[key]))
 
 
-def _missing_from_scan(row: Mapping[str, Any], keys: _Keys) -> dict[str, list[Any]]:
+def _missing_from_scan(row: Mapping[str, Any], keys: KeyIndex) -> dict[str, list[Any]]:
     """Returns a part that says "missing" (version 0) for each key in a scan's range; nothing for another operation.
 
     Keys that were gone permanently when the scan began are left out.

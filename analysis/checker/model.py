@@ -152,9 +152,12 @@ class KeyModel:
             return None
         found, version = (result.found, result.version) if isinstance(result, Deleted) else (None, None)
         # `found` and `version` are None if the delete's outcome is unknown, or if they were not recorded.
-        number, _, lowest = narrowed
-        if call.version_max is not None and lowest > call.version_max:
-            return None
+        number, known, lowest = narrowed
+        if call.version_max is not None:
+            if call.outcome is Outcome.OK and not 0 <= known <= call.version_max:
+                return narrowed  # history.py adds a delete of unknown outcome, for a version that is UNHEARD
+            if lowest > call.version_max:
+                return None
         if number == MISSING:  # an answered delete must not have found the key; an unanswered one changes nothing
             return narrowed if call.outcome is Outcome.OK and not found else None
         if number == ANYTHING and not found:  # the key was missing, or the result is unknown

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from raft_actors.analysis.checker.history import UNSEEN, Call, Op, Outcome, Written, by_key, updated_keys, version_seen
+from raft_actors.analysis.checker.history import UNSEEN, Call, KeyIndex, Op, Outcome, Written, by_key, version_seen
 from raft_actors.recording.schema import WRITE_OPS
 
 
@@ -40,11 +40,12 @@ def earlier_expiries(rows: Sequence[dict[str, Any]], calls: Iterable[Call], cut_
     """Applies rule 5: yields a delete of unknown outcome for each key whose state at the cut the calls may have seen.
 
     That state may be any version that a call has seen or required, below the versions that calls have written. An
-    append or an add keeps the lease, so the delete of such a key may meet any version."""
-    updated = updated_keys(rows)
+    append or an add keeps the lease, so the delete of such a key may meet any version until its next put."""
+    keys = KeyIndex(rows)
     for key, history in by_key(calls).items():
         seen = [x for call in history for x in (version_seen(call.result), call.if_version) if x]
         written = {call.result.version for call in history if isinstance(call.result, Written)}
         expiry = replace(history[0], op=Op.DELETE, invoked=cut_ns, returned=None, outcome=Outcome.UNKNOWN, result=None)
-        for version in [None] if key in updated else {x for x in seen if x < min(written, default=x + 1)}:
+        expiry = replace(expiry, version_max=keys.inherited_until(key, 0) if key in keys.updated else None)
+        for version in [None] if key in keys.updated else {x for x in seen if x < min(written, default=x + 1)}:
             yield replace(expiry, op_id=f"earlier lease of {key} {version}", value=UNSEEN, if_version=version)

@@ -79,8 +79,8 @@ class RunVerdict:
     order: OrderVerdict = field(repr=False)
     """The result of checking the order of write numbers, across all keys."""
     judged_alone: tuple[str, ...] = field(repr=False)
-    """Keys that multi-key operations touched but that were checked only one by one. The atomicity of those operations
-    is not verified for these keys."""
+    """Keys that were checked only one by one. Their order relative to other keys is not fully verified, and neither is
+    the atomicity of operations on them."""
     begins_empty: bool
     """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
     actors_left_out: tuple[str, ...] = ()
@@ -144,7 +144,7 @@ def _limits(verdict: RunVerdict) -> Iterator[str]:
     if verdict.checked_from_ns is not None:
         yield f"The check begins at {verdict.checked_from_ns / 1e9:,.1f} s: the older rows were deleted."
     if count := len(verdict.judged_alone):
-        yield f"{count} keys were checked only individually, not for their order relative to other keys."
+        yield f"The order relative to other keys was not fully checked for {counted(count, 'key')}."
     if verdict.appends_by_size:
         yield (
             "Appends were checked only by sizes and versions, because the run holds hashes of the values. To check "
@@ -189,11 +189,12 @@ def check_run(
 
 
 def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
-    """Counts the operations that are no part of the history, by kind. The most frequent kind comes first."""
+    """Counts the operations that the history does not hold, by kind. The most frequent kind comes first."""
     is_stale = ops["consistency"].isin(["stale"])
     names_no_keys = ops["key"].isna() & ops["parts"].isna() & ~ops["op"].isin(["delete_prefix"])
-    compares_no_version = ops["op"].isin(["compare"]) & (ops["conditions"].fillna("{}") == "{}")
-    is_unrecorded = ops["status"].isin(["ok"]) & (names_no_keys | compares_no_version)
+    is_empty = ops["conditions"].isin(["{}"]) & ops["parts"].isin(["{}"])  # it only compared values, for example
+    lacks_conditions = ops["op"].isin(["commit", "compare"]) & ops["conditions"].isna()
+    is_unrecorded = ops["status"].isin(["ok"]) & (names_no_keys | is_empty | lacks_conditions)
     counts = Counter(map(str, ops.loc[~is_stale & (is_unrecorded | ~ops["op"].isin(KEYED)), "op"]))
     counts.update(f"stale {op}" for op in ops.loc[is_stale, "op"])
     return dict(counts.most_common())
@@ -221,25 +222,32 @@ def _check(run: Run, deadline: CheckDeadline, states_max: int, progress: Progres
 
 
 def _check_history(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
-    """With the clocks of several machines, a run is OK if its corrected times have an order. It is ILLEGAL only if it
-    has none although each call is as long as the clocks' error allows."""
+    """A run is OK if it has an order as it was recorded. It is ILLEGAL only if it has none even with the benefit of
+    each doubt: the clocks of other machines may be off, and keys from before the run may expire."""
     judge = partial(_check_with_one_clock, states_max=states_max, progress=progress)
     bound_ns = clock_bound(run, "ops")
-    if not bound_ns:
+    has_older_keys = run.meta.get("began", "") not in ("", "created")
+    if not (bound_ns or has_older_keys):
         return judge(run, deadline)
-    corrected = judge(run, CheckDeadline(deadline.left_s / 2))
-    if corrected.judgement is Judgement.OK:
-        return corrected
-    widened = judge(_widened(run, bound_ns), deadline)
-    if widened.judgement is not Judgement.OK:
-        return widened
-    if corrected.judgement is Judgement.UNKNOWN:
-        return corrected
-    doubt = (
-        f"the recorded times have no order, but the clocks can explain it, since each may be off by "
-        f"{bound_ns / 1e6:.2f} ms: to rule that out, run all clients on the recorder's machine"
-    )
-    return replace(widened, judgement=Judgement.UNKNOWN, reasons=(doubt,))
+    strict = judge(run, CheckDeadline(0.75 * deadline.left_s))  # most runs need no second pass
+    if strict.judgement is Judgement.OK:
+        return strict
+    lenient = judge(_widened(run, bound_ns), deadline, has_older_keys=has_older_keys)
+    if lenient.judgement is Judgement.ILLEGAL:
+        return lenient
+    if strict.judgement is Judgement.UNKNOWN:
+        return strict
+    doubts = [f"something looks wrong: {strict.reasons[0]}"]
+    if lenient.judgement is Judgement.UNKNOWN:
+        return replace(lenient, reasons=(*doubts, *lenient.reasons))
+    if bound_ns:
+        doubts.append(
+            f"the clocks can explain it, since each may be off by {bound_ns / 1e6:.2f} ms: to rule that out, run all "
+            "clients on the recorder's machine"
+        )
+    if has_older_keys:
+        doubts.append("a key from before the run may have expired: to rule that out, record a new store")
+    return replace(strict, judgement=Judgement.UNKNOWN, reasons=tuple(doubts))
 
 
 def _widened(run: Run, by_ns: int) -> Run:
@@ -262,7 +270,7 @@ class _Findings(NamedTuple):
 
 
 def _check_with_one_clock(
-    run: Run, deadline: CheckDeadline, *, states_max: int, progress: Progress | None
+    run: Run, deadline: CheckDeadline, *, states_max: int, progress: Progress | None, has_older_keys: bool = False
 ) -> RunVerdict:
     """Checks a run as if one clock had stamped all its calls.
 
@@ -274,7 +282,7 @@ def _check_with_one_clock(
         gaps += _gaps(run, deadline)
         killed = processes_with_gaps(run)
         found = _check_fast(run, killed, deadline, progress) or _check_fully(
-            run, killed, deadline, states_max, progress
+            run, killed, deadline, states_max, progress, has_older_keys
         )
     except OutOfTime:
         return _out_of_time(run, gaps)
@@ -360,9 +368,14 @@ def _check_fast(
 
 
 def _check_fully(
-    run: Run, killed: Collection[str], deadline: CheckDeadline, states_max: int, progress: Progress | None
+    run: Run,
+    killed: Collection[str],
+    deadline: CheckDeadline,
+    states_max: int,
+    progress: Progress | None,
+    has_older_keys: bool,
 ) -> _Findings:
-    rows, calls = _history(run, deadline)
+    rows, calls = _history(run, deadline, has_older_keys)
     unnamed_write_count, unnamed_read_count = unnamed_writes(rows), unnamed_reads(rows)
     del rows  # the rows take as much memory as the rest of the check
     if killed:
@@ -371,7 +384,7 @@ def _check_fully(
     begins_empty = _was_created(run) or any(call.result == first_write for call in calls)
     appends_by_size = any(call.op is Op.APPEND and isinstance(call.value, ValueHash) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty, deadline=deadline)
-    judged_alone = _judged_alone(calls, order)
+    judged_alone = order.undecided_keys if any(call.key != calls[0].key for call in calls) else ()
     # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
     return _Findings(
@@ -398,17 +411,20 @@ def _out_of_time(run: Run, gaps: list[str]) -> RunVerdict:
     )
 
 
-def _history(run: Run, deadline: CheckDeadline) -> tuple[list[dict[str, Any]], list[Call]]:
-    """Returns the rows that can be judged, and their calls."""
+def _history(
+    run: Run, deadline: CheckDeadline, has_older_keys: bool = False
+) -> tuple[list[dict[str, Any]], list[Call]]:
+    """Returns the rows that can be judged, and their calls. `has_older_keys`: keys from before the run may expire."""
     recorded = deadline.watch(rows_of(run.ops))
-    if (cut_ns := trimmed_until_ns(run, "ops")) is None:
-        return (rows := list(recorded)), list(deadline.watch(iter_calls(rows)))
-    kept = run.events.loc[run.events["kind"] == UNKNOWN_WRITE, "details"]
-    # Such a write began before the cut, although another machine's clock may say otherwise.
-    unknown = (dict.fromkeys(COLUMNS) | json.loads(details) | {"t_invoke": cut_ns} for details in kept)
-    rows = list(rows_after(chain(unknown, recorded), cut_ns))
+    if (cut_ns := trimmed_until_ns(run, "ops")) is not None:
+        kept = run.events.loc[run.events["kind"] == UNKNOWN_WRITE, "details"]
+        # Such a write began before the cut, although another machine's clock may say otherwise.
+        unknown = (dict.fromkeys(COLUMNS) | json.loads(details) | {"t_invoke": cut_ns} for details in kept)
+        recorded = rows_after(chain(unknown, recorded), cut_ns)
+    rows = list(recorded)
     calls = list(deadline.watch(iter_calls(rows)))
-    expiries = earlier_expiries(rows, calls, cut_ns) if run.meta.get("has_expiring_keys") else ()
+    may_expire = has_older_keys or (cut_ns is not None and run.meta.get("has_expiring_keys"))
+    expiries = earlier_expiries(rows, calls, cut_ns or 0) if may_expire else ()
     return rows, [*calls, *deadline.watch(expiries)]
 
 
@@ -480,13 +496,6 @@ def _search(
         if progress is not None:
             progress(done, len(histories))
     return sorted(verdicts, key=lambda verdict: verdict.key)
-
-
-def _judged_alone(calls: list[Call], order: OrderVerdict) -> tuple[str, ...]:
-    """Returns the keys of multi-key operations that the write numbers left to the key-by-key search."""
-    parts = Counter(call.op_id for call in calls)
-    together = {call.key for call in calls if parts[call.op_id] > 1}
-    return tuple(key for key in order.undecided_keys if key in together)
 
 
 def _gaps(run: Run, deadline: CheckDeadline) -> Iterator[str]:

@@ -281,8 +281,8 @@ class TestVerdicts:
         path = recorded(tmp_path / "run", rows)
         verdict = checked(path)
         assert (verdict.judgement, verdict.judged_alone) == (Judgement.OK, ("j", "k"))
-        assert "2 keys were checked only individually" in invoke(path).stdout
-        assert checked(recorded(tmp_path / "apart", rows[:4])).judged_alone == ()
+        assert "not fully checked for 2 keys" in invoke(path).stdout
+        assert checked(recorded(tmp_path / "apart", rows[:2])).judged_alone == ()
 
     @pytest.mark.long
     def test_a_store_that_was_there_before_may_have_held_anything(self, tmp_path: Path) -> None:
@@ -305,6 +305,13 @@ class TestVerdicts:
         rows = [*write, op("get", 20, version=17, value=A, found=True), op("delete", 30, found=True)]
         verdict = checked(recorded(tmp_path / "run", rows, began=began))
         assert (verdict.judgement, verdict.begins_empty) == (judgement, began == "created")
+
+    def test_a_key_from_before_the_run_may_have_expired(self, tmp_path: Path) -> None:
+        gone = op("get", 20, found=False)
+        for first, judgement in (("get", Judgement.UNKNOWN), ("put", Judgement.ILLEGAL)):
+            verdict = checked(recorded(tmp_path / first, [op(first, 0, version=7, value=A), gone], began="resumed"))
+            assert verdict.judgement is judgement
+            assert ("may have expired" in verdict.reasons[-1]) == (first == "get")
 
     def test_stale_reads_promise_nothing(self, tmp_path: Path) -> None:
         rows = [*GOOD, STALE | {"consistency": "stale", "t_invoke": 30, "t_return": 31, "op_id": "old"}]

@@ -257,6 +257,9 @@ def updates_inherit_an_expiry(sim: Any, store: Any) -> None:
         store.append(key, "b")
     store.counter(B).add()
     store.put("k/put", "stays")
+    store.put("k/deleted", "a", ttl_s=1)
+    store.delete("k/deleted")
+    store.append("k/deleted", "stays")
     with store.transaction() as transaction:
         transaction.add(store.counter(N))
         transaction.put("k/transact", transaction.get("k/transact"))
@@ -275,7 +278,7 @@ def the_answer_comes_after_the_expiry(sim: Any, store: Any) -> None:
         (a_write_between_the_steps_of_delete_prefix, 1),
         (a_lease_ends_before_the_ttl, 1),
         (several_ttls_in_a_transaction, 3),
-        (updates_inherit_an_expiry, 2),
+        (updates_inherit_an_expiry, 3),
         (the_answer_comes_after_the_expiry, 1),
     ],
 )
@@ -293,6 +296,10 @@ def test_a_removal_explains_only_the_keys_that_it_removes(
         rows = rows_by_client(run)
         del rows["last"][0]["parts"][key]
         assert judged(run, rows) is Judgement.ILLEGAL, key
+
+    for cut_ns in run.ops.query("op == 'put'")["t_return"]:
+        trimmed = replace(run, meta=run.meta | {"trimmed": {"ops": {"rows": 1, "until_ns": cut_ns + 1}}})
+        assert analysis.check_run(trimmed).judgement is not Judgement.ILLEGAL
 
     as_in_2_3 = run.ops.assign(lifetimes_ms=None, version=run.ops["version"].mask(run.ops["op"] == "delete_prefix"))
     assert analysis.check_run(replace(run, ops=as_in_2_3)).judgement is Judgement.OK
@@ -339,10 +346,13 @@ def test_each_verdict_counts_what_it_does_not_cover(tmp_path: Path, has_put: boo
             store.queue("jobs").put(1)
             store.queue("jobs").put(2)
         store.commit(compare=kv.value_of(A) == 1)
+        store.commit(compare=kv.value_of(A) == 1, then=BOTH)
         store.get(A, consistency="stale")
         if has_put:
             store.put(A, 1)
-    sentence = "The check did not cover 6 operations: 2 enqueue, 1 enter, 1 end_lease, 1 compare, 1 stale get."
+    sentence = (
+        "The check did not cover 7 operations: 2 enqueue, 1 enter, 1 end_lease, 1 compare, 1 commit, 1 stale get."
+    )
     result = CliRunner().invoke(main, ["check", str(sim.run.path)])
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (exit_code, sentence)
     assert sentence in [each.text for each in was_anything_lost(sim.run, analysis.check_run(sim.run))]
