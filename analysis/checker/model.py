@@ -154,7 +154,7 @@ class KeyModel:
         # `found` and `version` are None if the delete's outcome is unknown, or if they were not recorded.
         number, known, lowest = narrowed
         if call.version_max is not None:
-            if call.outcome is Outcome.OK and not 0 <= known <= call.version_max:
+            if call.outcome is Outcome.OK and not 0 < known <= call.version_max:
                 return narrowed  # history.py adds a delete of unknown outcome, for a version that is UNHEARD
             if lowest > call.version_max:
                 return None

@@ -230,9 +230,10 @@ def a_write_between_the_steps_of_delete_prefix(sim: Any, store: Any) -> None:
     deleting = sim.spawn(sim.connect().aio.delete_prefix("k/"))
     while "k/0" in store:
         pass
+    store.commit(then={"k/7": kv.MISSING})
     store.put("k/8", 1)
     assert not deleting.done()
-    assert sim.gather(deleting) == [8]
+    assert sim.gather(deleting) == [7]
 
 
 def a_lease_ends_before_the_ttl(sim: Any, store: Any) -> None:
