@@ -29,7 +29,7 @@ from ray.exceptions import RayError, RayTaskError
 from raft_actors.analysis.wording import counted
 from raft_actors.cluster.nodes import supply_nodes
 from raft_actors.cluster.packages import with_packages
-from raft_actors.cluster.recorder import make_run_directory
+from raft_actors.cluster.record_dir import make_run_directory, warn_of_foreign_owner
 from raft_actors.failures import last_line
 from raft_actors.kv.cli.bench_faults import Experiment, Recorded, Setup
 from raft_actors.kv.cli.bench_results import SeedResults, analyse_seed, require_analysis, show_results, show_seeds
@@ -117,7 +117,9 @@ def run_seeds(common: Common, setup: Setup, experiment: Experiment, count: int) 
 def _new_folder(record_dir: str) -> Path:
     """Creates the folder before the first seed runs, so that a wrong --record-dir shows at once."""
     with _writing_in(record_dir):
-        return make_run_directory(str(Path(record_dir).expanduser().absolute()), fresh_name("bench"))
+        folder = make_run_directory(str(Path(record_dir).expanduser().absolute()), fresh_name("bench"))
+    warn_of_foreign_owner(str(folder.parent))
+    return folder
 
 
 def _write_run(directory: Path, files: dict[str, bytes]) -> None:

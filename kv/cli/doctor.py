@@ -48,7 +48,7 @@ from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.plugins import Plugin, plugins
-from raft_actors.kv.cli.ray_connection import sends_token, token_source
+from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source
 from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
@@ -120,8 +120,8 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     deadline_s = time.monotonic() + timeout_s
     found = Findings(
         group=group,
-        security=security_rows(os.environ, Path.home()),
-        risks=security_risks(os.environ, Path.home()),
+        security=security_rows(os.environ, home_folder()),
+        risks=security_risks(os.environ, home_folder()),
     )
     _examine_ray(found)
     _examine_group(found, step_s)

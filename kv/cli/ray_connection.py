@@ -112,6 +112,11 @@ def create_token_quietly() -> None:
         ) from failure
 
 
+def home_folder() -> Path:
+    """Unlike `Path.home`, does not raise for a user without $HOME and a passwd entry."""
+    return Path(os.path.expanduser("~"))
+
+
 def token_source(environment: Mapping[str, str], home: Path) -> str | Path | None:
     """Returns where Ray would find a token in this environment: a variable's name, a file, or None."""
     if environment.get("RAY_AUTH_TOKEN"):
@@ -192,7 +197,7 @@ def _require_access(address: str, label: str, probe_s: float, *, init_sends_toke
 
     `init_sends_token` is True if `ray.init` will send a token that it finds, even without $RAY_AUTH_MODE.
     """
-    source = token_source(os.environ, Path.home())
+    source = token_source(os.environ, home_folder())
     sends = sends_token(os.environ)
     if sends and source is None:  # Ray would terminate this process
         raise NoRay(

@@ -54,6 +54,7 @@ from raft_actors.storage.inspection import (
     quarantine,
     read_settings,
     try_location,
+    unexpanded_root,
 )
 from raft_actors.storage.protection import check_owners
 from raft_actors.system import boot_id
@@ -178,6 +179,8 @@ class NodeReport:
     """Either "container" or "pod" if the data is lost when the container or pod stops; otherwise None."""
     foreign_owner: str | None = None
     """If another Unix user owns a part of `group_path`, the reason to reject that path, with what to do."""
+    unexpanded_root: str | None = None
+    """The data root as it was given, if this node cannot expand it. `group_path` then depends on how Ray started."""
     cut_off: tuple[MemberId, ...] = ()
     """Members whose recovery on this node was interrupted before its last step (`is_recovery_interrupted`). If there
     are any, `found` is empty."""
@@ -356,7 +359,12 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
         raise ImportError(f"raft-actors {installed} is installed there, and {__version__} is needed")
     group_path = _group_path(data_dir, group)
     seen = NodeReport(
-        node=node, found=(), problem=None, group_path=group_path, ephemeral_scope=ephemeral_scope(group_path)
+        node=node,
+        found=(),
+        problem=None,
+        group_path=group_path,
+        ephemeral_scope=ephemeral_scope(group_path),
+        unexpanded_root=unexpanded_root(data_dir),
     )
     try:
         check_owners(Files(), group_path, allow_unsafe=False)

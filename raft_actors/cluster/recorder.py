@@ -17,7 +17,6 @@ import itertools
 import platform
 import threading
 import time
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -35,9 +34,10 @@ from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.cluster.record_dir import make_run_directory
 from raft_actors.config import RECORD_BYTES_MAX
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, RecorderUnreachable, StartTimeout
+from raft_actors.errors import RecorderUnreachable, StartTimeout
 from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     ANSWERED_S,
@@ -61,9 +61,7 @@ from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows
 from raft_actors.recording.open_faults import OpenFaults
 from raft_actors.recording.recorder import RunClock, compare
-from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
-from raft_actors.storage.files import Files
-from raft_actors.storage.protection import foreign_part, make_directories
+from raft_actors.recording.writer import RunFacts, RunWriter
 from raft_actors.system import SYNC_DATA_CALL
 
 COLLECT_INTERVAL_S: Final = SAMPLE_INTERVAL_S
@@ -84,22 +82,6 @@ class _MemberClock(NamedTuple):
     """The clock's error bound."""
     until_s: float
     """Monotonic time at which the member's clock is next compared with the run's clock."""
-
-
-def check_record_dir(path: str) -> None:
-    """Raises `ConfigError` if another Unix user owns a folder or link on the way to `path`."""
-    if foreign := foreign_part(Files(), path):
-        raise ConfigError(
-            f"{foreign}, who could read or replace the recorded run: give a record_dir (--record-dir) whose folders "
-            "all belong to you or to root, such as '~/runs'"
-        )
-
-
-def make_run_directory(record_dir: str, group: str) -> Path:
-    """Creates a new run's directory, with mode 0700. Raises `ConfigError` and `OSError`."""
-    directory = new_run_directory(Path(record_dir), group)
-    make_directories(Files(), str(directory), lambda: check_record_dir(str(directory)))
-    return directory
 
 
 class RunRecorder:

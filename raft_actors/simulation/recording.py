@@ -17,9 +17,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raft_actors.cluster.recorder import check_record_dir
+from raft_actors.cluster.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, RunError
+from raft_actors.errors import RunError
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.status import PeerState, status_of_engine
 from raft_actors.protocol.peer_messages import headline
@@ -32,8 +32,6 @@ from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
 from raft_actors.simulation.observer import CallEnded, Observer, ProcessKind, ignore_outcome
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.world import World
-from raft_actors.storage.files import Files
-from raft_actors.storage.protection import make_directories
 
 if TYPE_CHECKING:
     from raft_actors.analysis.run import Run
@@ -217,15 +215,13 @@ def _make_directory(record_dir: str, name: str) -> Path:
     """Creates a new directory for the run. Many simulations begin within one second, so its name may get a number."""
     first = new_run_directory(Path(record_dir), name)
     try:
-        make_directories(Files(), record_dir, lambda: check_record_dir(record_dir))
+        make_record_dir(record_dir)
         for number in itertools.count(1):
             directory = first if number == 1 else first.with_name(f"{first.name}-run-{number}")
             with suppress(FileExistsError):
                 directory.mkdir(mode=0o700)
                 break
     except OSError as rejection:
-        raise ConfigError(
-            f"record_dir={record_dir!r} cannot be written ({rejection.strerror}): give a directory that this user can "
-            "write to"
-        ) from rejection
+        raise unwritable(record_dir, rejection) from rejection
+    warn_of_foreign_owner(record_dir)
     return directory

@@ -70,8 +70,25 @@ SCANNED_BYTES: Final = 64 * 1024
 
 def member_path(data_dir: str | None, group: str, member_id: MemberId) -> str:
     """The member's directory; `~` and `$VARIABLES` mean those of the process that calls this, on the node."""
-    root = data_dir if data_dir is not None else os.environ.get(HOME_VARIABLE) or DATA_DIR_DEFAULT
-    return os.path.join(os.path.abspath(os.path.expandvars(os.path.expanduser(root))), group, str(member_id))
+    return os.path.join(os.path.abspath(_expanded(_root(data_dir))), group, str(member_id))
+
+
+def unexpanded_root(data_dir: str | None) -> str | None:
+    """Returns the data root as it was given, if it has an unset variable here or does not become an absolute path.
+
+    For example, `~` stays as it is without $HOME and a passwd entry, and then names a folder in the working directory.
+    """
+    root = _root(data_dir)
+    has_unset_variable = any(name.strip("{}") not in os.environ for name in _VARIABLE.findall(root))
+    return root if has_unset_variable or not os.path.isabs(_expanded(root)) else None
+
+
+def _root(data_dir: str | None) -> str:
+    return data_dir if data_dir is not None else os.environ.get(HOME_VARIABLE) or DATA_DIR_DEFAULT
+
+
+def _expanded(root: str) -> str:
+    return os.path.expandvars(os.path.expanduser(root))
 
 
 def expand_root(variables: Mapping[str, str], data_dir: str | None) -> str | None:

@@ -139,14 +139,39 @@ def sync_ancestors(files: Files, path: str) -> None:
 def foreign_part(files: Files, path: str) -> str | None:
     """If a folder or link on the way to `path` belongs to another user, returns a phrase that says which.
 
-    That user can rename or replace everything below. Root and the owner of "/" can do so anywhere, and are trusted:
-    inside a user namespace, root's folders may show another id.
+    That user can rename or replace everything below.
+    """
+    return next((f"{part} belongs to user {owner}" for part, owner in _foreign_parts(files, path)), None)
+
+
+def squatted_part(files: Files, path: str) -> str | None:
+    """Like `foreign_part`, but only for a name directly in a world-writable folder, which any user could have taken."""
+    for part, owner in _foreign_parts(files, path):
+        folder = os.path.dirname(os.path.normpath(with_real_parent(files, part)))  # a part may end in ".."
+        if files.lstat(folder).mode & stat.S_IWOTH:
+            return f"{part} belongs to user {owner}"
+    return None
+
+
+def _foreign_parts(files: Files, path: str) -> Iterator[tuple[str, int]]:
+    """Yields each folder or link on the way to `path` whose owner is not trusted, with that owner.
+
+    Root and the owner of "/" can replace anything, and are trusted: inside a user namespace, root's folders may show
+    another id. So is the owner of our home, who can already make Python run code for us, through ~/.local. On OpenShift
+    that is the image's user, while the process runs under a random id.
     """
     trusted = (files.user(), _ROOT, files.lstat("/").uid)
     for part, found in _parts(files, str(Path(path).absolute())):
-        if found.uid not in trusted:
-            return f"{part} belongs to user {found.uid}"
-    return None
+        if found.uid not in trusted and found.uid != _home_owner(files):
+            yield part, found.uid
+
+
+def _home_owner(files: Files) -> int | None:
+    home = os.path.expanduser("~")
+    try:
+        return files.lstat(files.real_path(home)).uid if os.path.isabs(home) else None
+    except OSError:
+        return None
 
 
 def _parts(files: Files, path: str) -> Iterator[tuple[str, FileStatus]]:

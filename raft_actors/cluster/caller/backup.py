@@ -30,7 +30,8 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import SNAPSHOT_S_MAX
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.nodes import live_nodes, options_for_node, pin_to_labels, survey
+from raft_actors.cluster.keeper.admission import first_nodes, unexpanded_roots
+from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.config import MIB
@@ -298,7 +299,11 @@ def restore_group(
     where = _restorer_placement(options)
     _require_not_running(group, rejection)
     with restorer_of(options, where, rejection=rejection) as restorer:
-        _require_no_data(options, rejection)
+        if members_of(group):
+            raise AlreadyExists(rejection)
+        reports = survey(live_nodes(), options.data_dir, group)
+        _require_no_data(options, reports)
+        _require_expanded_roots(options, reports)
         what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]
         ask_restorer(lambda: restorer.open_backup.remote(header), STEP_TIMEOUT_S, what)
         restored = restorer.restore.remote()
@@ -352,10 +357,16 @@ def _require_not_running(group: str, rejection: str) -> None:
         time.sleep(POLL_S)
 
 
-def _require_no_data(options: GroupOptions, rejection: str) -> None:
-    if members_of(options.group):
-        raise AlreadyExists(rejection)
-    for report in survey(live_nodes(), options.data_dir, options.group):
+def _require_expanded_roots(options: GroupOptions, reports: list[NodeReport]) -> None:
+    nodes = list(first_nodes(options, reports).values())
+    if options.placement is None:  # the first member stays on the restorer's node
+        nodes = list(dict.fromkeys([reports[0].node, *nodes]))[: options.members]
+    for address, why in unexpanded_roots(reports, nodes).items():
+        raise RecoveryRejected(f"store {options.group!r} was not restored: on {address}, {why}")
+
+
+def _require_no_data(options: GroupOptions, reports: list[NodeReport]) -> None:
+    for report in reports:
         if report.problem is not None:
             raise RecoveryRejected(
                 f"cannot check whether store {options.group!r} already has data ({report.problem}), so nothing was "

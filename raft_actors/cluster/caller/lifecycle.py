@@ -12,13 +12,10 @@ exits meanwhile, `start_group` begins again with a new keeper. first_write.py th
 from __future__ import annotations
 
 import logging
-import os
 import re
-import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import ray
@@ -51,7 +48,7 @@ from raft_actors.cluster.phases import (
     PhaseReporter,
 )
 from raft_actors.cluster.placement import members_named
-from raft_actors.cluster.recorder import check_record_dir
+from raft_actors.cluster.record_dir import check_record_dir
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
@@ -66,7 +63,7 @@ from raft_actors.network.actors import (
     unknown_store,
 )
 from raft_actors.network.head import check_head
-from raft_actors.network.names import check_group, keeper_name, shell_command
+from raft_actors.network.names import check_group, keeper_name, recorder_name, shell_command
 from raft_actors.protocol.application_messages import MACHINE_STOPPED
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -98,6 +95,8 @@ def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadl
     """
     require_ray()
     ray_internals.require_essential_abilities()
+    if options.record_dir is not None and find_actor(recorder_name(options.group)) is None:
+        check_record_dir(options.group, options.record_dir, deadline)  # the recorder starts only after the members
     given = {option: value for option, value in given.items() if option not in DYNAMIC_SETTINGS}
     options = replace(options, expected={option: value for option, value in given.items() if option in IN_THE_LOG})
     while True:
@@ -251,7 +250,6 @@ def _find_or_create_keeper(options: GroupOptions, deadline: Deadline, phases: Ph
     for _ in range(100):
         if (found := find_actor(keeper_name(options.group))) is not None:
             return found, True
-        _require_usable_record_dir(options.record_dir)
         phases.report(STARTING_KEEPER)
         found, was_made = create_keeper(_with_running_members_options(options, deadline.at_s), deadline, phases)
         if found is not None:
@@ -262,21 +260,6 @@ def _find_or_create_keeper(options: GroupOptions, deadline: Deadline, phases: Ph
         "created nor found; another process may be shutting the store down, so try again",
         retryable=True,
     )
-
-
-def _require_usable_record_dir(record_dir: str | None) -> None:
-    """Raises `ConfigError` if `record_dir` is not writable, or is in another user's hands. The recorder runs on this
-    node too, but would fail only after the group has started."""
-    if record_dir is not None:
-        check_record_dir(record_dir)
-        existing = next(each for each in (Path(record_dir), *Path(record_dir).parents) if os.path.exists(each))
-        try:
-            tempfile.TemporaryFile(dir=existing).close()
-        except OSError as rejection:
-            raise ConfigError(
-                f"record_dir={record_dir!r} cannot be written ({rejection.strerror}): give a directory that this user "
-                "can write to"
-            ) from rejection
 
 
 def _with_running_members_options(options: GroupOptions, deadline_s: float) -> GroupOptions:

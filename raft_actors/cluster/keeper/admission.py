@@ -6,7 +6,7 @@ starting.py gathers the facts, and these functions judge them and word the error
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster import placement
@@ -64,6 +64,34 @@ def unfit_nodes(group: str, nodes: Mapping[MemberId, RayNode], unfit: Mapping[st
         f"store {group!r} was not started: {reasons}",
         waiting_for={int(member_id): unfit[node.address] for member_id, node in nodes.items() if node.address in unfit},
     )
+
+
+def unexpanded_roots(reports: Sequence[NodeReport], nodes: Collection[RayNode]) -> dict[str, str]:
+    """Returns, by address, why no group may be created on those of `nodes` that cannot expand the data root."""
+    return {
+        each.node.address: (
+            f"{_does_not_expand(each)}, so a Ray that is started differently would not find the data in "
+            f"{each.group_path}: give an absolute data_dir, or set $HOME or the path's variables before Ray starts; if "
+            "the store has run before, first move its folder there, from below the directory in which that Ray started"
+        )
+        for each in reports
+        if each.unexpanded_root and each.node in nodes
+    }
+
+
+def unexpanded_root_warnings(reports: Sequence[NodeReport], nodes: Collection[RayNode]) -> list[str]:
+    """Like `unexpanded_roots`, for a group that exists already."""
+    return [
+        f"keeps its data on {each.node.address} in {each.group_path}, because {_does_not_expand(each)}, and a Ray that "
+        "is started differently will not find it: shut the store down, move that folder into a lasting directory on "
+        "each node, and start with that directory's absolute path as data_dir, and with must_exist=True"
+        for each in reports
+        if each.unexpanded_root and each.node in nodes
+    ]
+
+
+def _does_not_expand(report: NodeReport) -> str:
+    return f"the data root {report.unexpanded_root!r} does not fully expand to an absolute path there"
 
 
 def compare_with_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> str | None:

@@ -61,6 +61,7 @@ def _create_group_unless_data_exists(context: KeeperContext, answers: Answers) -
     if options.must_exist:  # what looked like existing data was an empty folder, such as a new volume
         context.end_members(answers.descriptions)  # first, because a caller that sees the rejection kills the keeper
         context.reject(admission.nothing_to_resume(options, reports))
+    _reject_unexpanded_roots(context, answers, reports)
 
     genesis = plan.new_genesis(options.group, options.settings, answers.descriptions, options.members)
     if context.archive is not None and not context.archive.begin_new_group(genesis.cluster_id):
@@ -71,6 +72,21 @@ def _create_group_unless_data_exists(context: KeeperContext, answers: Answers) -
     state.began = "created"
     context.log(f"created, with {options.members} members", logging.INFO)
     _send_genesis(context, answers, encode_genesis(genesis))
+
+
+def _reject_unexpanded_roots(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> None:
+    """Repeats a check of the start's admission, because a member's node may have joined since."""
+    nodes = {
+        member_id: report.node
+        for member_id, description in answers.descriptions.items()
+        for report in reports
+        if description is not None and description["node_id"] == report.node.node_id
+    }
+    if unfit := admission.unexpanded_roots(reports, nodes.values()):
+        context.end_members(answers.descriptions)
+        if context.archive is not None:
+            context.archive.release()
+        context.reject(admission.unfit_nodes(context.state.options.group, nodes, unfit))
 
 
 def _yield_to_existing_data(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> bool:

@@ -98,16 +98,22 @@ def _survey_reviewed_nodes(
 
 def _admit(context: KeeperContext, reports: Sequence[NodeReport], restored: GroupOptions | None = None) -> bool:
     """Rejects the start, or returns whether it may continue now. `restored`: the options of a group to be restored."""
-    options = context.state.options
+    state, options = context.state, context.state.options
     if options.recovers_by_itself and options.archive is None:
         context.reject(admission.nothing_to_recover_from(options))
     if data := placement.directories_with_data(reports):
         _reject_foreign_owners(context, reports, {found.member_id: node for node, found in data})
+        state.location_risks = admission.unexpanded_root_warnings(reports, [node for node, _ in data])
         return _admit_data(context, restored or options, data)
     if options.must_exist and restored is None:
         context.reject(admission.nothing_to_resume(options, reports))
     nodes = admission.first_nodes(restored or options, reports)
     _reject_foreign_owners(context, reports, nodes)
+    exists_in_archive = state.recovery is not None or (restored is not None and options.restore_from is None)
+    if exists_in_archive:
+        state.location_risks = admission.unexpanded_root_warnings(reports, nodes.values())
+    elif unfit := admission.unexpanded_roots(reports, nodes.values()):
+        context.reject(admission.unfit_nodes(options.group, nodes, unfit))
     checked = context.ports.nodes.preflight(list(nodes.values()))
     if unfit := {address: why for address, why in checked.items() if why != NO_ANSWER}:  # a busy node rejects no start
         context.reject(admission.unfit_nodes(options.group, nodes, unfit))

@@ -217,6 +217,8 @@ class KeeperState:
     """What a person can do about the voters without data, as of the last check (advice.py)."""
     placement_risks: Sequence[str] = ()
     """Warnings about the failures that a new group would not survive, such as two members on one machine."""
+    location_risks: Sequence[str] = ()
+    """Warnings about an existing group's data that the next Ray cluster may not find."""
     excused_s: float = 0.0
     """The part of the wait for lost nodes that does not count towards a start's timeout."""
 

@@ -66,7 +66,7 @@ class Supervisor:
             "began": state.began,
             "loss": None if state.recovery is None else state.recovery.loss,
             "excused_s": 0.0 if archive is None else archive.extension.total_s + state.excused_s,
-            "warnings": [*state.placement_risks, *(() if archive is None else archive.warnings)],
+            "warnings": [*state.placement_risks, *state.location_risks, *(() if archive is None else archive.warnings)],
             "failed": [int(member_id) for member_id in health.failed],
             "stopped": [int(member_id) for member_id in health.stopped],
             "crashes": {int(member_id): why for member_id, why in health.crashes.items()},

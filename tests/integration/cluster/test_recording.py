@@ -263,7 +263,7 @@ class TestARun:
         self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The directory passes the start's own check, and fails afterwards."""
-        monkeypatch.setattr("raft_actors.cluster.caller.lifecycle._require_usable_record_dir", lambda _: None)
+        monkeypatch.setattr("raft_actors.cluster.caller.lifecycle.check_record_dir", lambda *_: None)
         with pytest.raises(RecorderUnreachable, match="No such file or directory: '/proc/nowhere'"):
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
         kv.shutdown(group_name)

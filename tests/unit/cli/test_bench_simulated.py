@@ -25,11 +25,12 @@ from click.testing import CliRunner, Result
 from raft_actors import analysis
 from raft_actors.analysis.plots import seeds_report
 from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
-from raft_actors.cluster import recorder
+from raft_actors.cluster import record_dir
 from raft_actors.kv.cli import bench_faults, bench_seeds, bench_simulated
 from raft_actors.kv.cli.main import cli
 from tests.support.analysis.runs import points_of
 from tests.support.kv.waiters import until
+from tests.support.other_user import NOBODY, needs_other_user
 from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.long
@@ -151,10 +152,16 @@ def test_a_worker_answers_in_one_write_which_its_death_cannot_cut_short(
 
 
 def test_a_record_dir_of_another_user_is_rejected_as_on_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "foreign_part", lambda _, path: "It belongs to eve" if "of-eve" in path else None)
+    monkeypatch.setattr(record_dir, "squatted_part", lambda _, path: "It belongs to eve" if "of-eve" in path else None)
     result = bench(f"bench --simulate {TINY}", tmp_path / "of-eve", exit_code=1)
     assert "It belongs to eve, who could read or replace the recorded run" in result.stderr
     assert not list(tmp_path.iterdir())
+
+
+@needs_other_user
+def test_a_volume_of_another_user_gets_one_warning(tmp_path: Path) -> None:
+    os.chown(tmp_path, NOBODY, NOBODY)
+    assert bench(f"bench --simulate {TINY}", tmp_path).stderr.count(f"belongs to user {NOBODY}") == 1
 
 
 def test_a_missing_package_shows_before_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

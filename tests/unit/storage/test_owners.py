@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import stat
 from collections.abc import Callable
@@ -13,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from raft_actors.cluster.caller.arguments import build_options
-from raft_actors.cluster.recorder import make_run_directory
+from raft_actors.cluster.record_dir import make_run_directory
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.recording.writer import new_run_directory
+from raft_actors.simulation import simulate
 from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
@@ -112,10 +114,11 @@ def test_a_name_that_is_taken_just_before_we_create_it_is_rejected(
     assert [*shared.glob("data/*"), *shared.parent.glob("ours/*")] == []
 
 
-def test_the_name_of_the_next_run_cannot_be_taken(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_name_of_the_next_run_cannot_be_taken(shared: Path, volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft_actors.recording.writer.time.strftime", lambda *_: "20270101T000000Z")
-    as_other_user(f"mkdir -m 777 {new_run_directory(shared, GROUP)}", shared)
-    assert_rejected("run", shared, unchanged=shared)
+    for folder in (shared, volume):
+        as_other_user(f"mkdir -m 777 {new_run_directory(folder, GROUP)}", folder)
+        assert_rejected("run", folder, unchanged=folder)
 
 
 @each_use
@@ -123,6 +126,45 @@ def test_our_own_names_in_a_shared_folder_are_accepted(shared: Path, use: str) -
     (shared / "link").symlink_to("../ours")
     USES[use](shared / "link")
     USES[use](shared / "data")
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Path:
+    """Another user's folder, in a place where only we could have put it."""
+    (folder := tmp_path / "volume").mkdir(mode=0o755)
+    os.chown(folder, NOBODY, NOBODY)
+    return folder
+
+
+@each_use
+def test_the_owner_of_our_home_is_trusted(shared: Path, use: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    as_other_user("mkdir home '~'", shared)
+    (shared / "link").symlink_to("home")
+    monkeypatch.chdir(shared)
+    for no_home in ("~", "home", str(shared / "missing")):
+        monkeypatch.setenv("HOME", no_home)
+        assert_rejected(use, shared / "home" / "data", unchanged=shared)
+    monkeypatch.setenv("HOME", str(shared / "link"))
+    USES[use](shared / "home" / "data")
+
+
+@pytest.mark.parametrize("use", sorted(USES.keys() - {"run"}))
+def test_another_users_volume_takes_no_data(volume: Path, use: str) -> None:
+    assert_rejected(use, volume / "data", unchanged=volume)
+
+
+def test_another_users_volume_takes_runs_with_one_warning(volume: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(2):
+        simulate(1, record_dir=str(volume / "runs")).close()
+    assert len(list(volume.glob("runs/*/meta.json"))) == 2
+    assert sum(f"{volume} belongs to user {NOBODY}" in each for each in caplog.messages) == 1
+
+
+def test_a_shared_folder_in_another_users_volume_is_still_checked(volume: Path) -> None:
+    as_other_user("mkdir data", shared := shared_folder(volume))
+    assert_rejected("run", shared / "data", unchanged=volume)
+    (shared / "up").symlink_to("..")
+    USES["run"](shared / "up" / "runs")
 
 
 def test_a_cycle_of_links_ends_the_search(shared: Path) -> None:

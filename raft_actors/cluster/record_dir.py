@@ -1,0 +1,133 @@
+"""Checks a `record_dir`, and creates a run's directory in it.
+
+Any user can create /tmp/runs before we do, so a path through another user's name in a world-writable folder is
+rejected. A volume of user 1000 that is mounted into root's container was put there on purpose, so any other foreign
+owner only gets a warning.
+
+Who counts as another user depends on who writes. For example, a driver may run as root while Ray runs as a plain user.
+So a start runs the check in a Ray task, on the node that will get the recorder.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import ray
+from ray.exceptions import GetTimeoutError, RayError
+
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.nodes import TASK, pin_here
+from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout
+from raft_actors.failures import last_line
+from raft_actors.network.actors import IN_NO_GROUP, get, this_node_id
+from raft_actors.network.head import ask_head
+from raft_actors.network.priority import with_priority_if_needed
+from raft_actors.recording.writer import new_run_directory
+from raft_actors.storage.files import Files
+from raft_actors.storage.protection import foreign_part, make_directories, squatted_part
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
+
+_RISK: Final = "who could read or replace the recorded run"
+_ADVICE: Final = "give a record_dir (--record-dir) whose folders all belong to you or to root, such as '~/runs'"
+
+
+# -- in the process that writes ---------------------------------------------------------------------------------------
+
+
+def make_record_dir(record_dir: str) -> None:
+    """Creates the missing folders of the path, with mode 0700. Raises `ConfigError` and `OSError`."""
+    make_directories(Files(), record_dir, lambda: _reject_squatters(record_dir))
+
+
+def make_run_directory(record_dir: str, group: str) -> Path:
+    """Creates a new run's directory, with mode 0700. Raises `ConfigError` and `OSError`."""
+    directory = new_run_directory(Path(record_dir), group)
+    make_record_dir(record_dir)
+    try:
+        Files().make_directory(str(directory))
+    except FileExistsError:
+        if (owner := directory.lstat().st_uid) != os.geteuid():
+            raise ConfigError(f"{directory} belongs to user {owner}, {_RISK}: {_ADVICE}") from None
+    return directory
+
+
+def warn_of_foreign_owner(record_dir: str) -> None:
+    """Warns once in each process, because a program may simulate thousands of runs."""
+    if warning := _owner_warning(record_dir):
+        _warn_once(warning)
+
+
+@lru_cache(maxsize=64)
+def _warn_once(warning: str) -> None:
+    LOG.warning("%s", warning)
+
+
+def _owner_warning(record_dir: str) -> str | None:
+    foreign = foreign_part(Files(), record_dir)
+    return foreign and f"{foreign}, {_RISK}: unless you trust that user, {_ADVICE}"
+
+
+def _reject_squatters(record_dir: str) -> None:
+    if squatted := squatted_part(Files(), record_dir):
+        raise ConfigError(f"{squatted}, {_RISK}, and any user could have created it: {_ADVICE}")
+
+
+def unwritable(record_dir: str, failure: OSError) -> ConfigError:
+    return ConfigError(
+        f"record_dir={record_dir!r} cannot be written ({failure.strerror}): give a directory that user {os.geteuid()}, "
+        "who records the run, can write to"
+    )
+
+
+@TASK
+def _try_record_dir(record_dir: str) -> ConfigError | str | None:
+    """Returns a rejection, a warning or None. If the task raised, Ray would turn the message into a traceback."""
+    try:
+        _reject_squatters(record_dir)
+        existing = next(each for each in (Path(record_dir), *Path(record_dir).parents) if os.path.exists(each))
+        tempfile.TemporaryFile(dir=existing).close()
+    except ConfigError as rejection:
+        return rejection
+    except OSError as failure:
+        return unwritable(record_dir, failure)
+    return _owner_warning(record_dir)
+
+
+# -- in the caller of a start -----------------------------------------------------------------------------------------
+
+
+def check_record_dir(group: str, record_dir: str, deadline: Deadline) -> None:
+    """Raises `ConfigError` if a recorder on this node could not use `record_dir`, and warns of a foreign owner.
+
+    Raises `StartTimeout` or `StartFailed` if Ray does not run the check.
+    """
+    too_slow = StartTimeout(
+        f"store {group!r} did not start: Ray has not run the task that checks record_dir {deadline.describe()}; see "
+        "in `ray status` that this machine is a live node, then try again"
+    )
+    supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
+    if deadline.has_passed:  # the node may not have said which packages it lacks
+        raise too_slow
+    options = with_packages(with_priority_if_needed({**IN_NO_GROUP, **pin_here()}))
+    task = ask_head(lambda: _try_record_dir.options(**options).remote(record_dir))
+    try:
+        finding = get(task, deadline.left_s)
+    except GetTimeoutError:
+        ray.cancel(task)
+        raise too_slow from None
+    except RayError as failure:
+        raise StartFailed(
+            f"store {group!r} did not start: the task that checks record_dir failed ({last_line(failure)}); try again",
+            retryable=True,
+        ) from failure
+    if isinstance(finding, ConfigError):
+        raise finding
+    if finding is not None:
+        LOG.warning("store=%s %s", group, finding)
