@@ -9,11 +9,18 @@ from pathlib import Path
 import pytest
 
 NOBODY = 65534
-AS_NOBODY = (
-    *("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"),
-    # The only right that stays is to read all files, because Python or the clone may be in root's home.
-    *("--securebits=+no_setuid_fixup", "--inh-caps=-all,+dac_read_search", "--ambient-caps=+dac_read_search"),
-)
+
+
+def as_user(uid: int) -> tuple[str, ...]:
+    """Returns the words to put before a command."""
+    return (
+        *("setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups"),
+        # The only right that stays is to read all files, because Python or the clone may be in root's home.
+        *("--securebits=+no_setuid_fixup", "--inh-caps=-all,+dac_read_search", "--ambient-caps=+dac_read_search"),
+    )
+
+
+AS_NOBODY = as_user(NOBODY)
 needs_other_user = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a process as another user")
 
 

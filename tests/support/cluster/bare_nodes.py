@@ -83,14 +83,23 @@ class BareCluster:
             "RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S": "0",
         }
 
-    def add(self, rack: str, python: Path | str, *, dashboard: bool = False, ray_client: bool = False) -> None:
-        """Starts a node with this label, its own address and its own data root."""
+    def add(
+        self,
+        rack: str,
+        python: Path | str,
+        *,
+        dashboard: bool = False,
+        ray_client: bool = False,
+        prefix: tuple[str, ...] = (),
+    ) -> None:
+        """Starts a node with this label, its own address and its own data root. `prefix` wraps its command."""
         as_head = [
             *("--head", f"--port={self.address.rpartition(':')[2]}", f"--include-dashboard={dashboard}"),
             *(f"--dashboard-port={self.dashboard_port}", "--no-monitor"),
             *([f"--ray-client-server-port={self.client_port}"] if ray_client else []),
         ]
         command = [
+            *prefix,
             *(python, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=2", f"--labels=rack={rack}"),
             *(f"--node-ip-address=127.0.0.{10 + len(self._nodes)}", f"--object-store-memory={80 * 2**20}"),
             *("--include-log-monitor=false", "--min-worker-port=0", "--max-worker-port=0"),

@@ -21,7 +21,7 @@ from raft_actors.cluster.keeper.supervisor import SHUTTING_DOWN
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, NotFound
+from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ConfigError, NotFound, StartFailed
 from raft_actors.storage.inspection import Holds
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
@@ -224,6 +224,34 @@ def test_an_interrupted_restore_opens_no_directory_of_another_cluster(cluster: s
     keeper.nodes.holds = Holds(cluster=cluster, last=GENESIS_ID, snapshot_index=LogIndex(0), stopped=None)
     keeper.check()
     assert keeper.actors.made == ([FIRST] if is_opened else [])
+
+
+class TestARootThatDoesNotExpand:
+    HOMELESS = replace(HEALTHY, group_path="/work/~/.raft_actors/g", unexpanded_root="~/.raft_actors")
+
+    @pytest.mark.parametrize("has_joined_late", [False, True])
+    def test_gets_no_new_store(self, has_joined_late: bool) -> None:
+        keeper = with_an_empty_member(plain()) if has_joined_late else plain()
+        keeper.nodes.reports = [self.HOMELESS]
+        assert isinstance(rejection := keeper.try_check(), StartFailed)
+        assert "'~/.raft_actors' does not fully expand" in str(rejection)
+        assert (keeper.actors.made, keeper.actors.handed) == ([], {})
+
+    def test_does_not_matter_on_a_node_without_a_member(self) -> None:
+        keeper = plain(placement=({"disk": "yes"},))
+        keeper.nodes.reports = [self.HOMELESS, replace(HEALTHY, node=replace(OTHER, labels={"disk": "yes"}))]
+        keeper.check()
+        assert (keeper.actors.made, keeper.progress()["warnings"]) == ([FIRST], [])
+
+    @pytest.mark.parametrize("data", ["on the node", "in the archive"])
+    def test_is_a_warning_for_an_existing_store(self, data: str) -> None:
+        found = FoundDirectory(member_id=FIRST, directory_id=directory_id(0), empty=False, path="/data")
+        keeper, directories = (plain(), (found,)) if data == "on the node" else (archived()[0], ())
+        keeper.nodes.reports = [replace(self.HOMELESS, found=directories)]
+        keeper.check()
+        (warning,) = keeper.progress()["warnings"]
+        assert "/work/~/.raft_actors/g" in warning
+        assert keeper.actors.made == [FIRST]
 
 
 class TestAShutdown:

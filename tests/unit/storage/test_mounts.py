@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.storage.inspection import ephemeral_scope
+from raft_actors.storage.inspection import ephemeral_scope, unexpanded_root
 
 POD = r"""
 1 0 0:41 / / rw,relatime - overlay overlay rw,lowerdir=l,upperdir=u,workdir=w
@@ -36,3 +36,13 @@ def test_each_path_of_a_pod_has_the_expected_scope(path: str, end: str | None) -
 
 def test_this_machines_own_table_is_read(tmp_path: Path) -> None:
     assert ephemeral_scope(str(tmp_path / "not" / "there")) in (None, "container", "pod")
+
+
+def test_a_root_must_become_absolute_without_unset_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"HOME": "/home/a$b", "DISK": "/disk", "RAFT_ACTORS_HOME": "relative"}.items():
+        monkeypatch.setenv(name, value)
+    for root in ("~/data", "$DISK/data", "${DISK}2", "/mnt/c$/~"):
+        assert unexpanded_root(root) is None
+    for root in ("~no-such-user/data", "$NOT_SET/data", "/data/${NOT_SET}", "$RAFT_ACTORS_HOME"):
+        assert unexpanded_root(root) == root
+    assert unexpanded_root(None) == "relative"

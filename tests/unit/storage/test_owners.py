@@ -18,7 +18,7 @@ from raft_actors.cluster.record_dir import make_run_directory
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.recording.writer import new_run_directory
-from raft_actors.simulation import simulate
+from raft_actors.simulation.simulation import simulate
 from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
