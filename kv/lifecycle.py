@@ -29,7 +29,7 @@ from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task, start_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
-from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report
+from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report, unreached_leader
 from raft_actors.cluster.deadline import start_limit_s, total_limit_s
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, RECOVER_AFTER, REPLACE_AFTER, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS
@@ -234,7 +234,7 @@ class Status:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether there is a leader, and a majority of its voters are running in its term."""
+        """Whether a leader has answered, and a majority of its voters are running in its term."""
         leader = next((member for member in self.members if member.id == self.leader), None)
         if leader is None or not leader.voters:
             return False
@@ -289,10 +289,12 @@ class Status:
         return self._table().html()
 
     def _table(self) -> StatusTable:
-        quorum = f"member {self.leader} leads a quorum" if self.has_quorum else "NO QUORUM"
+        unreached = unreached_leader(self.members)
+        failure = "leader not reached" if unreached else "NO QUORUM"
+        quorum = f"member {self.leader} leads a quorum" if self.has_quorum else failure
         headline = f"Store {self.name!r}: {quorum}. Keeper: {self.keeper_phase or 'no answer'}."
         recording = self.recording and f"Recording: {self.recording}."
-        notes = self.keeper_failure, self.advice, self.demand, self.archive_problem, recording
+        notes = unreached, self.keeper_failure, self.advice, self.demand, self.archive_problem, recording
         return StatusTable(headline, self.members, notes)
 
 

@@ -18,6 +18,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,6 +42,7 @@ from raft_actors.cluster.caller.status import (
     low_priority,
     memory_problem,
     retention_warning,
+    unreached_leader,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -70,7 +72,13 @@ FULL_SHARE: Final = 0.99
 store usually stays just below 100%."""
 ARCHIVE_LAG_S_MAX: Final = 60.0
 """The archive's lag in seconds, beyond `upload_every_s`, above which the doctor warns, like the alert."""
-CALL_COUNT: Final = 5
+CALL_COUNT: Final = 7
+CALL_PAUSE_S: Final = 0.05
+"""Seconds between two probes of an actor. A process that is short of CPU runs in bursts, and without a pause it would
+answer most probes within one burst."""
+SLOW_MS: Final = 50.0
+SLOW_FACTOR: Final = 5
+"""A member is slow if its median round trip exceeds `SLOW_MS`, and is this many times that of the fastest member."""
 EXAMINE_TIMEOUT_S: Final = 20.0
 STEP_SHARE: Final = 1 / 8
 """The share of the timeout for each of five steps that only call running actors. The checks of the nodes have to start
@@ -278,7 +286,7 @@ def _ms(action: Callable[[], object]) -> float:
 def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = STEP_S) -> None:
     """Takes two steps: asks for the status, and measures round trips. `_add_member_problems` completes the rows."""
     members = group_status(found.group, step_s)
-    actor_s = step_s / max(1, 2 * len(members))  # each member has two actors to call: its peer and its server
+    round_trips_ms = _probe_members(found.group, members, step_s)
     for member in members:
         member_id = MemberId(member.id)
         row = {
@@ -286,9 +294,8 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
             "node": member.node,
             "state": member.state,
             "role": member.role,
-            # An actor that reported no pid has not answered, and is not called again.
-            "peer_ms": member.pid and _round_trip_ms(peer_name(found.group, member_id), "get_state", actor_s),
-            "server_ms": member.server_pid and _round_trip_ms(server_name(found.group, member_id), "status", actor_s),
+            "peer_ms": round_trips_ms.get(peer_name(found.group, member_id)),
+            "server_ms": round_trips_ms.get(server_name(found.group, member_id)),
             "fsync_ms": None,
             "stall_ms_max": member.stall_ms_max,
             "free_mib": None if member.disk_free_bytes is None else member.disk_free_bytes // MIB,
@@ -308,6 +315,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     found.problems.extend(filter(None, [memory_problem(with_other_error), divergence(members)]))
     risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, retention_warning))
     found.risks.extend(filter(None, risks))
+    found.risks.extend(_slow_members(found.group, found.members))
     crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)
     found.risks.extend(filter(None, [crowded, shared_zone(found.group, members, nodes)]))
     found.risks.extend({member.demand for member in members if member.demand})
@@ -322,7 +330,9 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
             f"{archive_progress(members)}: the store accepts writes faster than it can upload them; check the bucket "
             "and the network"
         )
-    if not any(member.role == "leader" and member.state == "running" for member in members):
+    if unreached := unreached_leader(members):
+        found.problems.append(f"leader not reached: {unreached}")
+    elif not any(member.role == "leader" and member.state == "running" for member in members):
         found.problems.append(
             "the store has no leader, so writes and linearizable reads wait; bring a majority of the members back"
         )
@@ -396,7 +406,40 @@ def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -
     return [f"member {row['member']}: {sentence}" for sentence in problems]
 
 
-def _round_trip_ms(name: str, method: str, timeout_s: float) -> float | None:
+def _slow_members(group: str, rows: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Returns a sentence for each member whose peer or server answers much more slowly than another member's."""
+    timed = [(row, max(row["peer_ms"], row["server_ms"])) for row in rows if row["peer_ms"] and row["server_ms"]]
+    fastest_ms = min((ms for _, ms in timed), default=0.0)
+    sentences = []
+    for row, ms in timed:
+        if ms > max(SLOW_MS, SLOW_FACTOR * fastest_ms):
+            sentence = (
+                f"member {row['member']} is slow: it answers in {ms:.0f} ms, and the fastest member in "
+                f"{fastest_ms:.0f} ms; check the load and the CPU limit of node {row['node']}, and the network to it"
+            )
+            if row["role"] == "leader":
+                sentence += f"; it leads, so all writes wait for it: run {shell_command(group, 'move-leader')}"
+            sentences.append(sentence)
+    return sentences
+
+
+def _probe_members(group: str, members: Sequence[MemberStatus], timeout_s: float) -> dict[str, float | None]:
+    """Returns `_round_trip_ms` by actor name. The probes run in parallel, so a stall of this process delays them all.
+
+    An actor that reported no pid has not answered, and is not called again.
+    """
+    methods = {peer_name(group, MemberId(each.id)): "get_state" for each in members if each.pid}
+    methods |= {server_name(group, MemberId(each.id)): "status" for each in members if each.server_pid}
+    with ThreadPoolExecutor(max(1, len(methods)), thread_name_prefix="probe") as threads:
+        probes = {
+            name: threads.submit(_round_trip_ms, actor, method, timeout_s)
+            for name, method in methods.items()
+            if (actor := find_actor(name)) is not None
+        }
+    return {name: probe.result() for name, probe in probes.items()}
+
+
+def _round_trip_ms(actor: Any, method: str, timeout_s: float) -> float | None:
     """Returns the median round-trip time of a few calls to an actor that has just reported its status; None if a call
     fails. A call that is still pending after `timeout_s` is the last one, and is measured until then."""
     deadline_s = time.monotonic() + timeout_s
@@ -407,9 +450,9 @@ def _round_trip_ms(name: str, method: str, timeout_s: float) -> float | None:
             get(getattr(actor, method).remote(), _left_s(deadline_s))
 
     try:
-        if (actor := find_actor(name)) is None:
-            return None
-        while not times or (len(times) < CALL_COUNT and _left_s(deadline_s)):
+        times.append(_ms(call))
+        while len(times) < CALL_COUNT and _left_s(deadline_s) > CALL_PAUSE_S:
+            time.sleep(CALL_PAUSE_S)
             times.append(_ms(call))
     except RayError:
         return None

@@ -27,7 +27,13 @@ from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, membe
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.membership import TIMEOUT_S, Members
 from raft_actors.cluster.caller.spreading import shared_machine
-from raft_actors.cluster.caller.status import MemberStatus, divergence, memory_problem, retention_warning
+from raft_actors.cluster.caller.status import (
+    MemberStatus,
+    divergence,
+    memory_problem,
+    retention_warning,
+    unreached_leader,
+)
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import RECOVER_AFTER, REPLACE_AFTER
@@ -277,8 +283,8 @@ def status(common: Common) -> None:
     Each row shows a member's node, state, Raft role, log position and error, if any. A line on stderr shows
     the phase of the keeper, the actor that starts and replaces members.
 
-    Exit code: 0 if the store has a quorum (a working majority of members); 1 if it has none, or if another store has
-    taken over its archive; 2 if the status could not be read.
+    Exit code: 0 if the store has a quorum (a working majority of members); 1 if it has none, if its leader was not
+    reached, or if another store has taken over its archive; 2 if the status could not be read.
     """
     with common.connected():
         found = kv.status(common.name, timeout_s=common.timeout_s)
@@ -314,6 +320,8 @@ def status(common: Common) -> None:
     if why_unserved:
         raise No(why_unserved)
     if not found.has_quorum:
+        if unreached := unreached_leader(found.members):
+            raise No(f"Store {common.name!r}: leader not reached. Its {unreached}.")
         raise No(
             f"Store {common.name!r} has no quorum: a majority of its members is not working, so it cannot accept "
             f"writes. Check the members' errors, or run {shell_command(common.name, 'doctor')}.{hint}"

@@ -99,6 +99,8 @@ class FastPath:
         after which the session may have expired. The engine handles answers whose cluster id is not `cluster_id`."""
         self.has_written = False
         """Whether a write was acknowledged on this fast path. The engine's next flush must cover that write."""
+        self.served_ms: int | None = None
+        """When the latest attempt began that the leader has served on this fast path."""
         self._cluster_id = cluster_id
         self.opened_ms: Final = opened_ms
         self._leader = leader
@@ -143,6 +145,8 @@ class FastPath:
             return None
         if kind is OperationKind.COMMAND:
             self.has_written = True
+        if kind is not OperationKind.STALE:
+            self.served_ms = attempt.began_ms
         term = answer.term if isinstance(answer, Done) else None
         report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term)
         attempt.ended = EndedOperations({attempt.operation: results[0]}, report)

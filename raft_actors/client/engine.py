@@ -279,6 +279,8 @@ class ClientEngine:
         late = {call.member_id for call in self._calls.values() if now_ms >= call.late_from_ms}
         unreachable = self._route.unreachable_leader(late, now_ms)
         error_of = partial(error_of, in_doubt=self._leader_in_doubt is not None, unreachable=unreachable)
+        if self._machine_stopped is None and self.hung_call is None:  # either explains the leader's silence
+            error_of = partial(error_of, recent=self._route.recent_leader(now_ms))
         if operation.kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
         if self._machine_stopped is not None:
@@ -327,6 +329,8 @@ class ClientEngine:
         If the caller may already have sent its attempt, the engine tracks the attempt as an open call.
         """
         last = fast_path.recall()
+        if fast_path.served_ms is not None and self._route.leader is not None:
+            self._route.note_answer(self._route.leader, fast_path.served_ms)
         if fast_path.has_written:
             self.generations.note_write()
         if last.sequence != self._session.next_sequence:  # commands have succeeded on the fast path
@@ -585,7 +589,7 @@ class ClientEngine:
             if call.is_direct and now_ms >= call.began_ms + self._limits.attempt_ms:  # no later call can overtake it
                 self._paces[call.member_id].miss(call)
         else:
-            self._route.note_answer(call.member_id)
+            self._route.note_answer(call.member_id, now_ms)
             if call.is_missing:
                 self._paces[call.member_id].found(call)
             if call.kind is OperationKind.FLUSH:  # a flush's duration measures the bucket, not the group

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from raft_actors.client.operation import READ_CONSISTENCY, Operation, OperationKind, PendingBatch, Result
-from raft_actors.client.route import UnreachableLeader
+from raft_actors.client.route import RecentLeader, UnreachableLeader
 from raft_actors.errors import (
     ClientClosed,
     DiskFull,
@@ -118,6 +118,7 @@ def deadline_passed(
     pending: str | None,
     in_doubt: bool = False,
     unreachable: UnreachableLeader | None = None,
+    recent: RecentLeader | None = None,
 ) -> OperationError:
     """The error for a passed deadline. The outcome is unknown if any attempt lacks a definite answer, or if the
     command's batch continues for other operations. Otherwise the error names the obstacle.
@@ -125,10 +126,12 @@ def deadline_passed(
     `pending`: the reason from an `AwaitingFirstSnapshot` answer, if the servers are not serving callers yet.
     `in_doubt`: the leader's latest answer was `InDoubt`.
     `unreachable`: the leader that other members follow, if it does not answer this client.
+    `recent`: the leader, if it has answered lately.
     """
     batch = operation.batch
     is_still_retried = batch is not None and operation.kind.is_command and now_ms < batch.last_deadline_ms
     within = f"within {operation.timeout_ms / 1000:g} s ({{tried}})"
+    overload = "" if recent is None or in_doubt else f". {_may_be_overloaded(recent)}"
     if batch is not None and batch.final is not None:
         return batch.final(operation)
     if is_still_retried or outcome_of(operation) == "unknown":
@@ -140,7 +143,7 @@ def deadline_passed(
         advice = advice or ": try the call again, or check with `raft-kv status` that a majority runs"
         if in_doubt:
             advice += f"; {InDoubt.why}"
-        return _failed(Timeout, operation, f"the store gave no answer {within}{advice}", "unknown")
+        return _failed(Timeout, operation, f"the store gave no answer {within}{advice}{overload}", "unknown")
     if in_doubt:
         sentence = f"the operation was not accepted {within} and nothing happened, because {InDoubt.why}"
         return _failed(Overloaded, operation, f"{sentence}; {InDoubt.advice}")
@@ -165,14 +168,25 @@ def deadline_passed(
             "`raft-kv status`"
         )
         return _failed(NoQuorum, operation, sentence)
+    unreached = f"the leader was not reached {within}, so nothing happened{overload}"
     if unreachable is not None:
-        sentence = f"the leader was not reached {within}, so nothing happened. {_only_followers_answer(unreachable)}"
-        return _failed(NoQuorum, operation, sentence)
+        return _failed(NoQuorum, operation, f"{unreached}. {_only_followers_answer(unreachable)}")
+    if overload:
+        advice = "Otherwise check with `raft-kv status` that a majority of the members is running"
+        return _failed(NoQuorum, operation, f"{unreached}. {advice}")
     return _failed(
         NoQuorum,
         operation,
         f"no leader was found {within}, so nothing happened: check with `raft-kv status` that a majority of the "
         "members is running",
+    )
+
+
+def _may_be_overloaded(recent: RecentLeader) -> str:
+    """A client cannot tell a busy leader from one that has just failed, so this is never an error's only advice."""
+    return (
+        f"The leader, member {recent.leader}, answered {recent.silent_ms / 1000:.1f} s ago, so it may be overloaded: "
+        "send fewer or smaller operations at a time, or raise timeout_s"
     )
 
 

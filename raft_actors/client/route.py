@@ -38,6 +38,15 @@ WORK_MS: Final = 10
 DISTANT_CALLS: Final = 3
 """Calls with writes in flight to a distant group: as many as a leader has appends in flight by default. A further
 call would only wait there."""
+RECENT_ANSWER_MS: Final = 15_000
+"""How long after its latest answer a silent leader may merely be overloaded: three default timeouts of an operation."""
+
+
+class RecentLeader(NamedTuple):
+    """A leader that has answered this client lately, and the time since its latest answer."""
+
+    leader: MemberId
+    silent_ms: int
 
 
 class UnreachableLeader(NamedTuple):
@@ -64,6 +73,10 @@ class Route:
         """A leader outside `members` that a hint has named since the last call of `set_members`."""
         self._hints: dict[MemberId, tuple[MemberId | None, int]] = {}
         """The members that have denied being the leader since a leader last answered: whom each named, and when."""
+        self._answered_ms: dict[MemberId, int] = {}
+        """When each member last answered."""
+        self._last_leader: MemberId | None = None
+        """Like `leader`, but it stays set."""
         self.leader: MemberId | None = None
         """The server that last proved to be the leader; None once it has denied that or gone silent."""
 
@@ -97,7 +110,7 @@ class Route:
     def note_leader(self, member_id: MemberId) -> None:
         """Record that this member acted as the leader. A late answer does not replace a known leader."""
         if self.leader is None and member_id in self.members:
-            self.leader = member_id
+            self.leader = self._last_leader = member_id
         self._hints.clear()
 
     def does_not_lead(self, member_id: MemberId) -> None:
@@ -128,9 +141,19 @@ class Route:
             case _:
                 return None
 
-    def note_answer(self, member_id: MemberId) -> None:
+    def recent_leader(self, now_ms: int) -> RecentLeader | None:
+        """Returns the leader that has answered lately, unless it has stepped down or its followers have left it."""
+        leader = self._last_leader
+        named = {hint for hint, _ in self._hints.values()}
+        if leader is None or leader in self._hints or (named and leader not in named):
+            return None
+        silent_ms = now_ms - self._answered_ms[leader]
+        return RecentLeader(leader, silent_ms) if silent_ms <= RECENT_ANSWER_MS else None
+
+    def note_answer(self, member_id: MemberId, now_ms: int) -> None:
         """Stop suspecting a member that has answered, whatever the answer."""
         self._suspected_until_ms.pop(member_id, None)
+        self._answered_ms[member_id] = now_ms
 
     def suspect(self, member_id: MemberId, now_ms: int) -> None:
         """Suspect a member that timed out or was unreachable."""

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from raft_actors.cluster.deadline import Deadline
+
 STARTING_KEEPER: Final = "starting the keeper"
 CHECKING_ARCHIVE: Final = "checking the archive"
 RESTORING: Final = "restoring from the archive"
@@ -50,8 +52,15 @@ def phase_of(report: str) -> str:
 class PhaseReporter:
     """Passes the progress of one start to `on_progress`, without repetitions and without going back a phase."""
 
-    def __init__(self, on_progress: Callable[[str], None], clock: Callable[[], float] = time.monotonic) -> None:
-        self._on_progress, self._clock = on_progress, clock
+    def __init__(
+        self,
+        on_progress: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        deadline: Deadline | None = None,
+    ) -> None:
+        """`deadline` is that of the start. Each phase counts as progress there, but only the first time."""
+        self._on_progress, self._clock, self._deadline = on_progress, clock, deadline
         self._phase, self._detail = PHASES[0], ""
         self._advanced_s = clock()
         """When the phase or the detail last changed."""
@@ -63,6 +72,8 @@ class PhaseReporter:
         `reasons` says what each member is waiting for. In a healthy start that changes several times a second, so the
         reasons are included only after the phase and the detail have stayed the same for `STALLED_S`.
         """
+        if self._deadline is not None:
+            self._deadline.note(phase, 0)
         phase = max(self._phase, phase, key=PHASES.index)
         if (phase, detail) != (self._phase, self._detail):
             self._phase, self._detail, self._advanced_s = phase, detail, self._clock()

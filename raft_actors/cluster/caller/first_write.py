@@ -90,7 +90,7 @@ def start_and_write(
     how: Began = "running"
     index = None
     with progress_of_start(options.group, on_progress, lambda: rebuilt_as or how) as report, _naming_overload():
-        phases = PhaseReporter(report)
+        phases = PhaseReporter(report, deadline=deadline)
         while index is None:  # repeats if the group loses its majority before the write commits
             began = start_group(options, given, deadline, phases)
             how = how if began == "running" else began  # a repetition keeps what an earlier round has done

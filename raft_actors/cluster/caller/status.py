@@ -302,6 +302,22 @@ def voters_of(rows: Sequence[MemberStatus]) -> Sequence[int]:
     return (knows_most and knows_most.voters) or ()
 
 
+def unreached_leader(rows: Sequence[MemberStatus]) -> str | None:
+    """Returns a message if voters of the newest term follow a leader that has not answered; otherwise None.
+
+    Followers also name a leader that has just died, so this does not show that the group has a quorum.
+    """
+    term = max((row.term for row in rows), default=0)
+    current = [row for row in rows if row.state == "running" and row.term == term and row.id in (row.voters or ())]
+    for silent in (row for row in rows if row.state == UNREACHABLE):
+        if followers := [MemberId(row.id) for row in current if row.leader == silent.id]:
+            return (
+                f"member {silent.id} leads according to {members_named(followers)}, but does not answer this process: "
+                "ask again, in case it has just failed; if this stays, check the network from here to its node"
+            )
+    return None
+
+
 def blocked_by(group: str, rows: Sequence[MemberStatus]) -> StartFailed | None:
     """Returns the error for a start if so many voters have failed, or keep failing, that the rest are not a
     majority."""

@@ -209,7 +209,8 @@ class TestUnhealthyStore:
                 os.kill(pid, signal.SIGSTOP)
             status = shell.run("status", "--format", "json")
             assert (status.exit_code, len(json.loads(status.stdout))) == (1, 3)
-            assert "has no quorum" in status.stderr
+            # The third member may name a stopped leader until its election timeout.
+            eventually(lambda: "has no quorum" in shell.run("status", "--timeout", "1").stderr)
             assert shell.fails("put", "k", "v", "--timeout", "0.5")
         finally:
             for pid in stopped:

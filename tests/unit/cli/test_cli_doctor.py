@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -9,8 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from raft_actors.cluster.annotations import Annotations, DiskRepairs
-from raft_actors.cluster.caller.status import status_of
+from raft_actors.cluster.caller.status import MemberStatus, status_of
 from raft_actors.cluster.nodes import RayNode
+from raft_actors.core.types import MemberId
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.doctor import (
     FSYNC_COUNT,
@@ -23,6 +25,7 @@ from raft_actors.kv.cli.doctor import (
     security_rows,
 )
 from raft_actors.network import ray_internals
+from raft_actors.network.names import peer_name
 from tests.support.cluster.metrics import answers
 
 pytestmark = pytest.mark.quick
@@ -88,6 +91,54 @@ class TestBadDisks:
         annotations = Annotations(disk_repairs=DiskRepairs(times_s=(1, 2, 3))).as_change().annotations
         (risk,) = self.examined(monkeypatch, annotations=annotations).risks
         assert "has stopped replacing members with bad disks" in risk
+
+
+class TestDiagnoses:
+    @staticmethod
+    def examined(monkeypatch: pytest.MonkeyPatch, peers_ms: dict[int, list[int]]) -> Findings:
+        """Member 0 leads. `peers_ms` has the times of the first probes of some peers. All other probes take 4 ms."""
+        times = {peer_name("g", MemberId(member)): iter(each) for member, each in peers_ms.items()}
+        probe = threading.local()
+        roles = enumerate(("leader", "follower", "follower"))
+        rows = [MemberStatus(id=member, state="running", role=role, pid=1, server_pid=2) for member, role in roles]
+        monkeypatch.setattr(doctor, "group_status", lambda *_: rows)
+        monkeypatch.setattr(doctor, "find_actor", lambda name: Mock(**{"get_state.remote.return_value": name}))
+        monkeypatch.setattr(doctor, "get", lambda name, _: setattr(probe, "ms", next(times.get(name, iter(())), 4)))
+        monkeypatch.setattr(doctor, "_ms", lambda call: call() or probe.ms)
+        monkeypatch.setattr(doctor, "CALL_PAUSE_S", 0)
+        doctor._examine_members(found := Findings(group="g"), [], 60)
+        return found
+
+    @pytest.mark.parametrize("member", [0, 1])
+    def test_a_slow_member_is_a_risk(self, monkeypatch: pytest.MonkeyPatch, member: int) -> None:
+        found = self.examined(monkeypatch, {member: [91] * 7})
+        (risk,) = found.risks
+        assert risk.startswith(f"member {member} is slow: it answers in 91 ms, and the fastest member in 4 ms")
+        assert ("`raft-kv --name g move-leader`" in risk, found.problems) == (member == 0, [])
+
+    @pytest.mark.parametrize("peers_ms", [{0: [900, 900]}, {0: [40] * 7}, {each: [91] * 7 for each in range(3)}])
+    def test_a_short_stall_a_small_delay_or_a_distant_caller_is_none(
+        self, monkeypatch: pytest.MonkeyPatch, peers_ms: dict[int, list[int]]
+    ) -> None:
+        assert self.examined(monkeypatch, peers_ms).risks == []
+
+    def test_a_process_that_runs_for_20_ms_in_300_is_measured_as_slow(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        now_s = 0.0
+
+        def sleep(seconds: float) -> None:
+            nonlocal now_s
+            now_s += seconds
+
+        monkeypatch.setattr(doctor, "time", Mock(sleep=sleep, monotonic=lambda: now_s, perf_counter=lambda: now_s))
+        monkeypatch.setattr(doctor, "get", lambda *_: sleep(0.002 if now_s % 0.3 < 0.02 else 0.302 - now_s % 0.3))
+        assert (doctor._round_trip_ms(Mock(), "get_state", doctor.STEP_S) or 0) > doctor.SLOW_MS
+
+    def test_a_leader_that_only_the_followers_reach_is_not_called_absent(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        followers = [MemberStatus(id=each, state="running", leader=0, voters=[0, 1, 2]) for each in (1, 2)]
+        monkeypatch.setattr(doctor, "group_status", lambda *_: [MemberStatus(id=0), *followers])
+        doctor._examine_members(found := Findings(group="g"), [])
+        (problem,) = found.problems
+        assert problem.startswith("leader not reached: member 0 leads")
 
 
 class TestVerdict:

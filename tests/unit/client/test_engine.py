@@ -296,6 +296,34 @@ class TestFindingTheLeader:
         rig.pass_time(2_000)
         assert "that a majority of the members is running" in str(rig.result(number))
 
+    @pytest.mark.parametrize("followers", ["deliver", "hold"])
+    @pytest.mark.parametrize("is_direct", [False, True], ids=["through the engine", "on the fast path"])
+    def test_a_silent_leader_that_has_answered_lately_may_be_overloaded(self, followers: Any, is_direct: bool) -> None:
+        rig = Rig().connected()
+        if is_direct:
+            rig.pass_time(60_000)
+            rig.submit_directly(b"x", 5_000, is_recalled=False)
+            assert rig.direct_count == 1
+        rig.effect = lambda call: "hold" if call.member_id == 0 else followers
+        sent = rig.submit()
+        rig.pass_time(1_000)
+        unsent, much_later = [rig.submit(), rig.read()], rig.submit(timeout_ms=20_000)
+        rig.pass_time(20_000)
+        for error in map(rig.result, unsent):
+            assert (type(error), error.outcome) == (NoQuorum, "not_done")
+            assert f"member 0, answered {6 if is_direct else 7}.0 s ago, so it may be overloaded" in str(error)
+        assert (rig.result(sent).outcome, "overloaded" in str(rig.result(sent))) == ("unknown", True)
+        assert "overloaded" not in str(rig.result(much_later))
+
+    @pytest.mark.parametrize("leader", ["deliver", "hold"], ids=["it has stepped down", "its followers have left"])
+    def test_a_former_leader_is_not_called_overloaded(self, leader: Any) -> None:
+        rig = Rig().connected()
+        rig.group.elect(None)
+        rig.effect = lambda call: leader if call.member_id == 0 else "deliver"
+        number = rig.submit()
+        rig.pass_time(5_000)
+        assert "overloaded" not in str(rig.result(number))
+
     def test_the_successor_of_a_hung_leader_is_found_soon(self) -> None:
         """Followers name the dead leader until the election ends, so their hints are not trusted."""
         rig = Rig().connected()

@@ -45,7 +45,7 @@ class TestRoundRobin:
         route = new_route()
         route.was_asked(M0)
         route.suspect(M1, 0)
-        route.note_answer(M1)
+        route.note_answer(M1, 0)
         assert route.round_robin(50) == [M1, M2, M0]
 
     def test_the_order_is_empty_without_members(self) -> None:

@@ -87,3 +87,17 @@ def test_a_status_prints_as_a_table_with_its_problems_below() -> None:
     assert [[cell.text for cell in row] for row in page.iter("tr")] == [line.split() for line in lines[1:5]]
     assert [each.text for each in page.iter("p")] == [lines[0], *lines[5:]]
     assert repr(kv.types.Status(name="jobs", members=())).startswith("Store 'jobs': NO QUORUM. Keeper: no answer.\nid")
+
+
+def test_a_silent_leader_that_followers_name_is_not_called_a_lost_quorum() -> None:
+    def printed(*others: MemberStatus) -> str:
+        status = kv.types.Status(name="jobs", members=(MemberStatus(id=0), *others))
+        assert not status.has_quorum
+        return repr(status)
+
+    first, second = (replace(runs(member, 0, 1, 2), leader=0) for member in (1, 2))
+    assert printed(first, second).startswith("Store 'jobs': leader not reached.")
+    assert "member 0 leads according to members 1 and 2" in printed(first, second)
+    assert "leader not reached" in printed(first, replace(second, leader=None)), "the cut also hits member 2"
+    assert "NO QUORUM" in printed(first, replace(second, leader=None, term=4)), "an election has begun"
+    assert "NO QUORUM" in printed(replace(first, voters=[0])), "a learner has no election timeout"

@@ -16,10 +16,11 @@ from raft_actors.cluster import deadline, nodes
 from raft_actors.cluster.caller import backup, first_write, member_work, membership, shutdown
 from raft_actors.cluster.caller.member_work import BYTE_COUNTERS, MemberWork
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.phases import PhaseReporter
+from raft_actors.cluster.phases import CHECKING_ARCHIVE, STARTING_MEMBERS, PhaseReporter
 from raft_actors.config import MIB
 from raft_actors.errors import BackupError, MembershipError, StartTimeout
 from raft_actors.kv.admin import save_snapshot
+from tests.unit.cluster.options import options_of
 
 WORK_S = 1_000
 """Longer than every default timeout."""
@@ -151,6 +152,20 @@ def test_each_step_of_a_member_is_progress(member: SlowMember, counter: str) -> 
     member.status_at = lambda now_s: {counter: now_s}
     member.start(USE_DEFAULT)
     assert member.is_done
+
+
+@pytest.mark.parametrize(("timeout_s", "ends_s"), [(USE_DEFAULT, 41 + 60), (60, 60)])
+def test_a_new_phase_is_progress_and_a_repeated_one_is_not(member: SlowMember, timeout_s: Timeout, ends_s: int) -> None:
+    def start_group(_options: object, _given: object, limit: Deadline, phases: PhaseReporter) -> None:
+        while not limit.has_passed and not member.is_done:
+            phases.report(STARTING_MEMBERS if member.now_s >= 41 and member.now_s % 2 else CHECKING_ARCHIVE)
+            member.now_s += 1
+        raise StartTimeout("the time is up")
+
+    member.patch(first_write, start_group=start_group)
+    with pytest.raises(StartTimeout):
+        first_write.start_and_write(options_of(1), {}, timeout_s, member.lines.append)
+    assert member.now_s == ends_s + 1
 
 
 def test_the_entries_of_endless_elections_are_no_progress(member: SlowMember) -> None:
