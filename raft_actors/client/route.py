@@ -142,10 +142,10 @@ class Route:
                 return None
 
     def recent_leader(self, now_ms: int) -> RecentLeader | None:
-        """Returns the leader that has answered lately, unless it has stepped down or its followers have left it."""
+        """Returns the leader that has answered lately, unless it has stepped down or most members have left it."""
         leader = self._last_leader
-        named = {hint for hint, _ in self._hints.values()}
-        if leader is None or leader in self._hints or (named and leader not in named):
+        left_count = sum(hint != leader for hint, _ in self._hints.values())
+        if leader is None or leader in self._hints or left_count > len(self.members) // 2:
             return None
         silent_ms = now_ms - self._answered_ms[leader]
         return RecentLeader(leader, silent_ms) if silent_ms <= RECENT_ANSWER_MS else None

@@ -360,7 +360,8 @@ def _require_not_running(group: str, rejection: str) -> None:
 def _require_expanded_roots(options: GroupOptions, reports: list[NodeReport]) -> None:
     nodes = list(first_nodes(options, reports).values())
     if options.placement is None:  # the first member stays on the restorer's node
-        nodes = list(dict.fromkeys([reports[0].node, *nodes]))[: options.members]
+        first = reports[0].node
+        nodes = [first, *(node for node in nodes if node != first)][: options.members]
     for address, why in unexpanded_roots(reports, nodes).items():
         raise RecoveryRejected(f"store {options.group!r} was not restored: on {address}, {why}")
 

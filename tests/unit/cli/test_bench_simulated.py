@@ -159,9 +159,10 @@ def test_a_record_dir_of_another_user_is_rejected_as_on_ray(tmp_path: Path, monk
 
 
 @needs_other_user
-def test_a_volume_of_another_user_gets_one_warning(tmp_path: Path) -> None:
+def test_a_volume_of_another_user_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     os.chown(tmp_path, NOBODY, NOBODY)
-    assert bench(f"bench --simulate {TINY}", tmp_path).stderr.count(f"belongs to user {NOBODY}") == 1
+    bench(f"bench --simulate {TINY}", tmp_path)
+    assert caplog.text.count(f"belongs to user {NOBODY}") == 1
 
 
 def test_a_missing_package_shows_before_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
