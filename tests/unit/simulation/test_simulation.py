@@ -88,6 +88,23 @@ assert not ray.is_initialized()
         printed = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment, text=True)
         assert printed.strip() == first
 
+    @pytest.mark.parametrize("kind", ["tasks", "futures"])
+    def test_the_sets_of_asyncio_wait_have_one_order(self, kind: str) -> None:
+        kept = []  # so that each run's objects have other addresses
+
+        async def order() -> tuple[int, ...]:
+            loop = asyncio.get_running_loop()
+            made = [loop.create_task(asyncio.sleep(1)) if kind == "tasks" else loop.create_future() for _ in range(20)]
+            kept.append(made)
+            done, pending = await asyncio.wait(made, timeout=2)
+            return tuple(map(made.index, [*done, *pending]))
+
+        orders = set()
+        for _ in range(3):
+            with raft_actors.simulate() as sim:
+                orders.update(sim.gather(order()))
+        assert len(orders) == 1
+
 
 class TestBesideOthers:
     def test_two_simulations_share_nothing(self) -> None:
@@ -207,6 +224,18 @@ class TestCoroutines:
         sim.gather(block(), other())
         assert order == ["blocked", "other"]
         assert sim.connect().contenders() == []
+
+    def test_a_library_can_read_the_loops_settings_but_not_change_them(self, sim: Simulation[kv.Client]) -> None:
+        async def ask() -> None:
+            loop = asyncio.get_running_loop()
+            assert loop.get_task_factory() is None  # as a task group of anyio does
+            assert loop.get_exception_handler() is None
+            with pytest.raises(UnsupportedEnvironment, match="settings of the event loop"):
+                loop.set_task_factory(None)
+            with pytest.raises(UnsupportedEnvironment, match="signal handlers"):
+                loop.add_signal_handler(signal.SIGTERM, print)
+
+        sim.gather(ask())
 
 
 class TestExceptions:
