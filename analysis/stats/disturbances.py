@@ -63,10 +63,6 @@ def stalls(run: Run) -> pd.DataFrame:
     rows = recorded.to_dict("records")
     faults = _stalling_faults(run) if rows else []
     rows = [row | {"explained_by": _explanation(row, faults)} for row in rows]
-    of_drivers = recorded[recorded["process"] == DRIVER]
-    for start, end in _idle_although_due(run.ops):
-        if not ((of_drivers["t_start"] < end) & (of_drivers["t_end"] > start)).any():
-            rows.append({"t_start": start, "t_end": end, "process": DRIVER})
     table = pd.DataFrame(rows, columns=list(OF_STALL), dtype=object).astype(OF_STALL)
     return table.assign(stall_ms=(table["t_end"] - table["t_start"]) / 1e6).sort_values("t_start", ignore_index=True)
 
@@ -105,19 +101,6 @@ def _explanation(stall: dict[Any, Any], faults: list[dict[Any, Any]]) -> str | N
         if is_hit and min(overlap_ns, WAITS_MAX * fault["wait_ms"] * 1e6) > needed_ns:
             return fault_name(fault["kind"], fault["target"], fault["params"])
     return OWN_WORK if stall["cpu_ms"] * 1_000_000 > max(needed_ns, (stall["t_end"] - stall["t_start"]) / 2) else None
-
-
-def _idle_although_due(ops: pd.DataFrame) -> Iterator[tuple[int, int]]:
-    """Yields the start and end of each long time in which a client had an operation due, and none in flight.
-
-    A client with an operation in flight may be waiting for the store, which is no stall.
-    """
-    if (ops["t_invoke"] - ops["t_intended"]).ge(STALL_MS_MIN * 1_000_000).any():
-        clients = ops["client"]
-        busy_until = _ends(ops).groupby(clients, observed=True).cummax().groupby(clients, observed=True).shift()
-        idle_since = ops["t_intended"].fillna(ops["t_invoke"]).astype("int64").clip(lower=busy_until).astype("int64")
-        is_long = ops["t_invoke"] - idle_since >= STALL_MS_MIN * 1_000_000
-        yield from zip(idle_since[is_long], ops.loc[is_long, "t_invoke"], strict=True)
 
 
 def _ends(ops: pd.DataFrame) -> pd.Series[int]:

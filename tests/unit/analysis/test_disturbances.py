@@ -102,11 +102,11 @@ def test_a_stall_is_explained_by_its_own_work_or_by_a_fault_of_that_process_at_t
     ("ops", "warning"),
     [
         (blocking_driver(took_ms={110: 7000}), ""),
-        (blocking_driver(slept_ms={110: 7000}), "disturbed"),
+        (blocking_driver(slept_ms={110: 7000}), ""),
         (blocking_driver(took_ms=dict.fromkeys(range(100, 200), 120)), "driver behind"),
         (blocking_driver(slept_ms=dict.fromkeys(range(100, 200), 120)), "driver behind"),
     ],
-    ids=["waits for the store", "wakes late", "has too few calls in flight", "is too slow"],
+    ids=["waits for the store", "waits for something else", "has too few calls in flight", "is too slow"],
 )
 def test_a_late_driver(ops: Rows, warning: str) -> None:
     assert warnings_of(sweep(ops)) == ["", warning, ""]

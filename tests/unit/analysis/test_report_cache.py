@@ -12,7 +12,7 @@ import pytest
 
 from raft_actors import analysis
 from raft_actors.analysis.stats import disturbances, outages
-from tests.support.analysis.runs import S, fault, op, run_of, steady
+from tests.support.analysis.runs import S, event, fault, op, run_of, steady
 
 
 @pytest.mark.long
@@ -24,11 +24,12 @@ def test_a_report_computes_each_table_once(tmp_path: Path, monkeypatch: pytest.M
         calls[name] += 1
         return original(*arguments)
 
-    for module, name in ((outages, "Gaps"), (outages, "_periods"), (disturbances, "_idle_although_due")):
+    for module, name in ((outages, "Gaps"), (outages, "_periods"), (disturbances, "_stalling_faults")):
         monkeypatch.setattr(module, name, partial(counted, name, getattr(module, name)))
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
-    run = run_of([*steady(0, 1), op(1, 2000), *steady(3, 4)], faults=[fault(1)])
+    stall = event(3, 0, "stall", process="peer", ms=300, cpu_ms=0)
+    run = run_of([*steady(0, 1), op(1, 2000), *steady(3, 4)], faults=[fault(1)], events=[stall])
     analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
-    assert calls == {"Gaps": 1, "_periods": 1, "_idle_although_due": 1}
+    assert calls == {"Gaps": 1, "_periods": 1, "_stalling_faults": 1}
     run.ops["status"] = run.ops["status"].mask(run.ops["t_invoke"] == S, "unknown")
     assert analysis.unavailability(run)["n_unknown"].tolist() == [1]
