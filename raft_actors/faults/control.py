@@ -123,7 +123,8 @@ class Faults(RuleBuilder[str | None], Closing):
         """Waits until a member has this role, and returns the member's number.
 
         The leader is the member that a majority of the voters follows, over links that are not cut. The follower is
-        one of those other voters, so it is never a learner, nor paused, down or isolated.
+        the next of those voters by number, and 0 comes after the highest. So it is never a learner, nor paused, down
+        or isolated. If all members are equally fast, it is a follower whose answer a write waits for.
 
         Args:
             role: "leader" or "follower".

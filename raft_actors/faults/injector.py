@@ -196,7 +196,7 @@ class FaultInjector:
         """
         awake = set(await self.subscribers())
         roles = roles_among(nodes, awake)
-        questions = [self._process_faults.status_of(node) for node in awake if isinstance(node, int)]
+        questions = {node: self._process_faults.status_of(node) for node in awake if isinstance(node, int)}
         return await find_roles(
             questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, finite_s(limit_s(timeout_s))
         )

@@ -2,7 +2,8 @@
 
 A member's own word is not enough. After `isolate(0)`, member 0 calls itself the leader for a while, and the others
 agree until their election. So the leader is the member that a majority of the voters follows, in the same term and over
-links that no rule cuts. A follower is one of those other voters.
+links that no rule cuts. The follower is the first of those other voters in `succession_order`. The leader prefers that
+one for its majority, so the fault hits a member that writes wait for, and not a standby (core/standby.py).
 """
 
 from __future__ import annotations
@@ -10,18 +11,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 from raft_actors.core.configuration import majority
+from raft_actors.core.incarnations import succession_order
+from raft_actors.core.types import MemberId
 from raft_actors.faults.model.rules import Cut, Message, Node, Part, Rule
 from raft_actors.peer.status import PeerRow
 
-ALL_ANSWERS_S: Final = 0.05
-"""Seconds to wait for all members, so that in a healthy store "follower" does not depend on who answers first."""
-
 
 async def find_roles(
-    questions: Iterable[Coroutine[Any, Any, PeerRow | None]],
+    questions: Mapping[int, Coroutine[Any, Any, PeerRow | None]],
     rules: Sequence[Rule],
     wanted: Collection[Node],
     excluded: Collection[Node],
@@ -29,23 +29,29 @@ async def find_roles(
 ) -> dict[Node, int]:
     """Returns members by role, as soon as the answers decide the `wanted` roles. A vacant role is left out.
 
-    Each of the `questions` asks one peer for its status. The follower is none of the `excluded` members.
+    Each of the `questions` asks its member for its status. The follower is none of the `excluded` members.
     """
     deadline_s = time.monotonic() + timeout_s
-    tasks = [asyncio.create_task(each) for each in questions]
-    if not tasks:
-        return {}
+    tasks = {asyncio.create_task(question): member for member, question in questions.items()}
+    pending = set(tasks)
+    found: dict[Node, int] = {}
     try:
-        _, pending = await asyncio.wait(tasks, timeout=min(ALL_ANSWERS_S, timeout_s))
-        while True:
-            found = roles_in([row for task in tasks if task.done() and (row := task.result())], rules, excluded)
-            left_s = deadline_s - time.monotonic()
-            if found.keys() >= set(wanted) or not pending or left_s <= 0:
-                return found
+        while pending and (left_s := deadline_s - time.monotonic()) > 0:
             _, pending = await asyncio.wait(pending, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            found = roles_in([row for task in tasks if task.done() and (row := task.result())], rules, excluded)
+            if _is_decided(found, wanted, {tasks[task] for task in pending}.difference(excluded)):
+                break
+        return found
     finally:
         for task in tasks:
             task.cancel()
+
+
+def _is_decided(found: Mapping[Node, int], wanted: Collection[Node], silent: Collection[int]) -> bool:
+    """Whether the `wanted` roles are found, and no answer of a `silent` member could change the follower."""
+    if not found.keys() >= set(wanted):
+        return False
+    return "follower" not in wanted or _first_after(found["leader"], [found["follower"], *silent]) == found["follower"]
 
 
 def roles_in(rows: Sequence[Mapping[str, Any]], rules: Sequence[Rule], excluded: Collection[Node]) -> dict[Node, int]:
@@ -62,8 +68,12 @@ def roles_in(rows: Sequence[Mapping[str, Any]], rules: Sequence[Rule], excluded:
         }
         if len(supporters) >= majority(len(claimant["voters"])):
             followers = supporters.difference([leader], excluded)
-            return {"leader": leader, "follower": min(followers)} if followers else {"leader": leader}
+            return {"leader": leader, "follower": _first_after(leader, followers)} if followers else {"leader": leader}
     return {}
+
+
+def _first_after(leader: int, members: Iterable[int]) -> int:
+    return min(members, key=lambda member: succession_order(MemberId(leader), MemberId(member)))
 
 
 def _is_cut(leader: int, follower: int, rules: Sequence[Rule]) -> bool:

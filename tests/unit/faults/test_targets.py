@@ -95,12 +95,21 @@ def test_a_role_becomes_a_voters_number_without_a_wait_for_a_silent_member(
 def test_a_follower_that_is_out_already_is_not_picked_again(store: Store, fault: str) -> None:
     getattr(store, fault)("follower")
     getattr(store, fault)("follower")
-    assert sorted(store.targets()) == ["1", "3"]
+    assert store.targets() == ["3", "1"]
+
+
+def test_the_first_follower_is_picked_although_it_answers_last(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def status_of(node: int) -> object:
+        await asyncio.sleep(0.2 if node == 3 else 0)
+        return store.rows[node]
+
+    monkeypatch.setattr(store.real._process_faults, "status_of", status_of)
+    assert store.pick("follower") == 3
 
 
 def test_the_follower_is_not_a_member_that_the_call_names(store: Store) -> None:
-    store.cut(1, "follower")
-    assert store.targets() == ["1->3"]
+    store.cut(3, "follower")
+    assert store.targets() == ["3->1"]
 
 
 def test_an_isolated_leader_is_not_picked_although_all_members_still_name_it(store: Store) -> None:

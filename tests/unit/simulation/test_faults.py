@@ -196,6 +196,19 @@ class TestProcesses:
         assert seconds_of(sim, lambda: store.put("k", 2)) > 0.1
         assert sim.faults.pick("leader") == leader
 
+    @pytest.mark.parametrize("leader", range(3))
+    def test_a_slow_follower_holds_up_a_write_whichever_member_leads(self, sim: Sim, leader: int) -> None:
+        while sim.faults.pick("leader") != leader:
+            sim.faults.pause("leader", for_s=2)
+            sim.sleep(3)
+        store = sim.connect()
+        for _ in range(100):  # the leader learns that the paused member is fast again
+            store.put("k", 1)
+        sim.sleep(0.1)
+        assert sim.faults.pick("follower") == (leader + 1) % 3
+        sim.faults.slow("follower")
+        assert 0.02 < seconds_of(sim, lambda: store.put("k", 2)) < 0.03
+
     def test_a_slow_member_runs_only_between_its_stops(self, sim: Sim) -> None:
         sim.faults.slow(2, stop_ms=30, run_ms=10)
         sim.sleep(0.005)
