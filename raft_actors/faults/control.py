@@ -303,6 +303,9 @@ class Faults(RuleBuilder[str | None], Closing):
             node: A member's number, "leader", "follower", or a server as in "s0".
             only: "peer" or "server", to affect only that process of a member.
             for_s: Seconds after which the fault ends by itself.
+
+        Raises:
+            FaultFailed: One of the processes is slowed. Call `end_slow` first.
         """
         self._do("last", node, "pause", for_s, only)
 
@@ -326,6 +329,9 @@ class Faults(RuleBuilder[str | None], Closing):
             run_ms: Milliseconds between two stops.
             only: "peer" or "server", to affect only that process of a member.
             for_s: Seconds after which the fault ends by itself.
+
+        Raises:
+            FaultFailed: One of the processes is paused. Call `resume` first.
         """
         self._do("last", node, "slow", for_s, only, stop_ms, run_ms)
 

@@ -1,7 +1,8 @@
 """Keeps the process faults that are in force, and decides when each ends, on Ray and in a simulation.
 
 A *lasting* fault, such as a pause, ends when it expires, when its caller ends it, or when a newer fault of the process
-has the same *subject*. The subjects are "run" (whether the process runs), "disk", and "store" (Ray's object store).
+has the same kind. A process has at most one fault of each *subject*: "run" (whether the process runs), "disk", and
+"store" (Ray's object store). So a pause of a slowed process is rejected, and so is the reverse.
 Killing a process also ends its "run" and "disk" faults. A kill with `stay_down` lasts until `restart`.
 
 A process is named as in a plan: a peer by its member's number, its server as "s0". This file reads no clock.
@@ -13,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
+from raft_actors.errors import FaultFailed
 from raft_actors.faults.fault_log import Fault
 from raft_actors.faults.model.rules import Node
 
@@ -46,6 +48,18 @@ class LastingFaults(Generic[Process]):
         """By subject and process, such as ("run", "s0")."""
         self.down: dict[int, Fault] = {}
         """By member: the kill with `stay_down` that keeps the member down."""
+
+    def reject_conflict(self, kind: str, nodes: Iterable[Node], now_ns: int) -> None:
+        """Raises `FaultFailed` if a fault of this kind would cut short one of another kind in these processes."""
+        for node in nodes:
+            active = self.active.get((SUBJECTS[kind], node))
+            if active is not None and active.fault.kind != kind and now_ns < active.until_ns:
+                earlier = active.fault
+                ending = "resume" if earlier.kind == "pause" else "end_slow"
+                raise FaultFailed(
+                    f"the fault {earlier.fault_id} ({earlier.kind} {earlier.target}) is in force, and {kind} cannot "
+                    f"be combined with it, so nothing was injected: call {ending}({node!r}) first"
+                )
 
     def begin(self, fault: Fault, processes: Mapping[Node, Process], for_s: float) -> None:
         until_ns = fault.began_ns + int(for_s * 1e9)

@@ -210,12 +210,13 @@ class ProcessFaults:
     # -- faults with a duration ----------------------------------------------------------------------------------------
 
     async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
-        """Begins a lasting fault, one of `SUBJECTS`, after ending the processes' earlier fault with the same subject.
+        """Begins a lasting fault, one of `SUBJECTS`, after ending the processes' earlier fault of this kind.
 
         The fault is noted as active before the agent is called. So if that call fails halfway, for example with only
         one of two processes stopped, `_end` finds the fault and has the agent undo it.
         """
         subject, action = SUBJECTS[kind], AGENT_METHODS[kind]
+        self._lasting.reject_conflict(kind, process_names(node, only), now_ns())
         processes = await self._processes(node, only if subject == "run" else "peer")
         if subject == "store":
             arguments = (await asyncio.to_thread(_store_bytes, _node_id_of(processes)),)

@@ -75,8 +75,12 @@ class SimulatedInjector:
 
     def pick(self, nodes: Sequence[Node], timeout_s: float) -> dict[Node, int]:
         roles_among(nodes, self._labels)
-        peers = self._world.running_peers().items()
-        statuses = [{"member_id": member, **status_of_engine(peer.engine)} for member, peer in peers]
+        # A slowed peer counts during its stops too: on Ray, it would answer a moment later.
+        statuses = [
+            {"member_id": member_id, **status_of_engine(member.peer.engine)}
+            for member_id, member in self._world.members.items()
+            if member.peer is not None and not self._process_faults.is_paused(member_id)
+        ]
         return roles_in(statuses, self._world.plan.rules, {*map(member_of_node, nodes)})
 
     # -- rules --------------------------------------------------------------------------------------------------------
@@ -170,6 +174,9 @@ class SimulatedProcessFaults:
         self._restart_us: dict[Node, int] = {}
         """By killed process: the time from which it may run again."""
 
+    def is_paused(self, name: Node) -> bool:
+        return self._lasting.find("pause", name) is not None
+
     def kill(self, node: Node, only: str | None, stay_down: bool) -> None:
         check_kill(node, only, stay_down)
         names = process_names(node, only)
@@ -194,6 +201,7 @@ class SimulatedProcessFaults:
     def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> None:
         """Begins a "pause", or a "slow", whose `arguments` are `stop_ms` and `run_ms`."""
         names = process_names(node, only)
+        self._lasting.reject_conflict(kind, names, self._now_ns())
         self._end(names)
         fault = self._begin(kind, node, names, lasting_params(kind, for_s, only, arguments))
         self._lasting.begin(fault, {name: name for name in names}, for_s)

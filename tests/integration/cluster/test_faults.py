@@ -412,6 +412,9 @@ class TestProcesses:
         assert row_of(NAME, victim).pid == before.pid
         c1.put("server", 1, timeout_s=PATIENT_S)
 
+    def test_a_pause_and_a_slow_do_not_end_each_other(self, injector: Faults) -> None:
+        programs.reject_a_pause_with_a_slow(injector, injector.pick("follower", timeout_s=PATIENT_S))
+
     def test_the_store_serves_while_a_member_is_slowed(self, injector: Faults, c1: kv.Client) -> None:
         slow = others_of_three(leader_of(NAME))[0]
         injector.slow(slow, stop_ms=60, run_ms=40)

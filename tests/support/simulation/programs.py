@@ -49,6 +49,21 @@ def reject_invalid_faults(injector: Faults) -> None:
     assert injector.set_rules() is None, "none of these left a rule"
 
 
+def reject_a_pause_with_a_slow(injector: Faults, member: int) -> None:
+    """Tries both orders, and follows the errors' advice."""
+    injector.slow(member)
+    with pytest.raises(FaultFailed, match=rf"call end_slow\({member}\) first"):
+        injector.pause(member, for_s=0.1)
+    assert injector.end_slow(member)
+    injector.pause(member, only="server")
+    with pytest.raises(FaultFailed, match=rf"call resume\('s{member}'\) first"):
+        injector.slow(member)
+    assert injector.resume(f"s{member}")
+    injector.slow(member)
+    assert injector.end_slow(member)
+    assert [row["kind"] for row in injector.faults()[-3:]] == ["slow", "pause", "slow"]
+
+
 def experiment(store: kv.Client, injector: Faults, until: Until) -> None:
     """Meets each kind of fault in a store of three members. `store` has the label "c1", and waits `PATIENT_S`.
 

@@ -12,7 +12,7 @@ import raft_actors
 from raft_actors import Durations, FaultFailed, Simulation, UnsupportedEnvironment, kv
 from raft_actors.faults import Faults, Part
 from raft_actors.faults.model.rules import Isolate
-from tests.support.simulation.programs import reject_invalid_faults
+from tests.support.simulation.programs import reject_a_pause_with_a_slow, reject_invalid_faults
 
 Sim = Simulation[kv.Client]
 RESTART_S = 2
@@ -208,6 +208,16 @@ class TestProcesses:
         assert sim.faults.pick("follower") == (leader + 1) % 3
         sim.faults.slow("follower")
         assert 0.02 < seconds_of(sim, lambda: store.put("k", 2)) < 0.03
+
+    def test_a_pause_and_a_slow_do_not_end_each_other(self, sim: Sim) -> None:
+        reject_a_pause_with_a_slow(sim.faults, 2)
+
+    @pytest.mark.parametrize("role", ["leader", "follower"])
+    def test_a_slowed_member_keeps_its_role(self, sim: Sim, role: str) -> None:
+        sim.faults.slow(role)
+        sim.faults.kill(role)
+        slowed, killed = (row["target"] for row in sim.faults.faults())
+        assert (killed, lengths_s(sim)) == (slowed, [0, 0])
 
     def test_a_slow_member_runs_only_between_its_stops(self, sim: Sim) -> None:
         sim.faults.slow(2, stop_ms=30, run_ms=10)
