@@ -225,7 +225,7 @@ class RayServers:
                 method,
                 len(data),
                 partial(server.call, method, data),
-                self._records.watch(member_id, method, len(data), ended, operations=operations),
+                *self._records.watch(member_id, method, len(data), ended, operations=operations),
             )
         except PendingCallsLimitExceeded:
             return not self._take_callback(done)
@@ -247,7 +247,7 @@ class RayServers:
         until_s = time.monotonic() + timeout_s
         record = self._records.begin(member_id, method, len(data), operations=1)
         answer = (server.link or server.relay).exchange(IpcKind[method.upper()], data, timeout_s)
-        is_withheld = not self._wire.receive(dst, method, len(data), answer, until_s)
+        is_withheld = not self._wire.receive(dst, method, len(data), answer, until_s, partial(record, "dropped"))
         if answer is not None and not is_withheld:
             record("ok")
             return answer

@@ -31,6 +31,7 @@ from raft_actors.network import ray_internals
 from raft_actors.network.disconnecting import IN_USE, IS_DISCONNECTING, around_disconnect
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
+from raft_actors.network.pending import Dropped, ignore_drop
 from raft_actors.system import require_supported_system
 
 K = TypeVar("K")
@@ -367,7 +368,9 @@ def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
 class Wire(Protocol):
     """The transport of a process's outgoing calls, where faults can be injected."""
 
-    def send(self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+    def send(
+        self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
+    ) -> None:
         """Make a call with `size_bytes` of arguments to `dst`: a member's number, or `"s0"` for member 0's server.
 
         Exceptions from `begin` propagate if it runs synchronously."""
@@ -377,7 +380,15 @@ class Wire(Protocol):
         """Whether no fault applies to such a call now, so that its caller may bypass `send`. Takes no lock."""
         ...
 
-    def receive(self, dst: int | str, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+    def receive(
+        self,
+        dst: int | str,
+        method: str,
+        size_bytes: int,
+        answer: bytes | None,
+        until_s: float,
+        dropped: Dropped = ignore_drop,
+    ) -> bool:
         """Report a call that has bypassed `send`, with its answer; None if it failed. Takes no lock.
 
         Returns False if a fault, which began during the call, withholds the answer until this `time.monotonic`."""
@@ -395,7 +406,9 @@ class Wire(Protocol):
 class _Direct:
     """The wire that passes calls straight to Ray."""
 
-    def send(self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+    def send(
+        self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
+    ) -> None:
         """Like `Wire.send`."""
         begin().add_done_callback(ended)
 
@@ -403,7 +416,15 @@ class _Direct:
         """Like `Wire.is_clear`: always."""
         return True
 
-    def receive(self, dst: int | str, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+    def receive(
+        self,
+        dst: int | str,
+        method: str,
+        size_bytes: int,
+        answer: bytes | None,
+        until_s: float,
+        dropped: Dropped = ignore_drop,
+    ) -> bool:
         """Like `Wire.receive`: every answer arrives."""
         return True
 

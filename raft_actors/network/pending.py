@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
@@ -53,6 +53,15 @@ class Waits(Generic[T]):
     def forget(self, number: int) -> None:
         """Drop this request without calling its callback."""
         self._ended.pop(number, None)
+
+
+Dropped: TypeAlias = Callable[[float], None]
+"""Learns at once that an injected fault has dropped a call, and in how many milliseconds the call will fail. It must
+not block."""
+
+
+def ignore_drop(fails_in_ms: float) -> None:
+    """The `Dropped` of a call that is not recorded."""
 
 
 class CallLost(Exception):

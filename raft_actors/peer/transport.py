@@ -121,7 +121,7 @@ class RayTransport:
                 method,
                 len(data),
                 partial(call_with_bytes, handle, method, data),
-                self._records.watch(to, method, len(data), ended, **recorded),
+                *self._records.watch(to, method, len(data), ended, **recorded),
             )
         except RayError:  # PendingCallsLimitExceeded, or the actor is known to be dead
             lost()

@@ -2,6 +2,9 @@
 
 Raft peers (peer/transport.py) and clients (client/ray_servers.py) wrap their calls with `CallRecords`. Each call
 becomes a row of the table `rpcs` (schema.py).
+
+A call that a fault drops fails only seconds later, when the run may be over. So its row is written at the drop, with
+the latency that the call will have.
 """
 
 from __future__ import annotations
@@ -9,10 +12,17 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, Protocol
 
-from raft_actors.network.pending import CallLost
+from raft_actors.network.pending import CallLost, Dropped, ignore_drop
 from raft_actors.recording.recorder import Recorder
+
+
+class CallEnded(Protocol):
+    """Receives a call's outcome, such as "ok", and in how many milliseconds the caller will learn of it."""
+
+    def __call__(self, outcome: str, in_ms: float = 0, /) -> None: ...
 
 
 class CallRecords:
@@ -34,10 +44,11 @@ class CallRecords:
         term: int | None = None,
         entries: int | None = None,
         operations: int | None = None,
-    ) -> Callable[[Future[Any]], None]:
-        """Starts timing a call. Returns a callback that records its row, if recording is on, and calls `ended`."""
+    ) -> tuple[Callable[[Future[Any]], None], Dropped]:
+        """Starts timing a call. Returns the callbacks `ended` and `dropped` for `Wire.send`, which record the call's
+        row if recording is on. The first also calls the given `ended`."""
         if not self.recorder.enabled:
-            return ended
+            return ended, ignore_drop
         record = self.begin(dst, method, size_bytes, term=term, entries=entries, operations=operations)
 
         def on_done(future: Future[Any]) -> None:
@@ -45,7 +56,7 @@ class CallRecords:
             record("ok" if failure is None else "dropped" if isinstance(failure, CallLost) else "unavailable")
             ended(future)
 
-        return on_done
+        return on_done, partial(record, "dropped")
 
     def begin(
         self,
@@ -56,13 +67,18 @@ class CallRecords:
         term: int | None = None,
         entries: int | None = None,
         operations: int | None = None,
-    ) -> Callable[[str], None]:
-        """Like `watch`, for a call without a future. Returns a function that records its row, given its outcome."""
+    ) -> CallEnded:
+        """Like `watch`, for a call without a future. Returns a function that records the first outcome it gets."""
         recorder = self.recorder
         t_sent = recorder.now_ns()
+        is_recorded = False
 
-        def record(outcome: str) -> None:
-            latency_ms = (recorder.now_ns() - t_sent) / 1e6
+        def record(outcome: str, in_ms: float = 0) -> None:
+            nonlocal is_recorded
+            if is_recorded:
+                return
+            is_recorded = True
+            latency_ms = (recorder.now_ns() - t_sent) / 1e6 + in_ms
             row = {
                 "method": method,
                 "src": self._src,

@@ -234,7 +234,7 @@ RPCS: Final = FrameSchema(
             "outcome",
             "late: a member's call was answered after `rpc_deadline_ms` (ok in a run of format 12 or lower), "
             "or a blocking caller stopped waiting for its first attempt, so that `latency_ms` is a lower bound; "
-            "dropped: lost by an injected fault; unavailable: Ray told that it failed. One without an end has no row",
+            "dropped: lost by an injected fault; unavailable: Ray told that it failed. Other open calls have no row",
             required=True,
             values=("ok", "late", "dropped", "unavailable"),
         ),

@@ -11,7 +11,7 @@ from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.member.server import ServerProcess
 from raft_actors.simulation.network import SimulatedNetwork
-from raft_actors.simulation.observer import CallEnded, ignore_outcome
+from raft_actors.simulation.observer import ObservedCall
 from raft_actors.simulation.timeline import SimulatedProcess
 
 
@@ -34,7 +34,7 @@ class ClientCall:
         self._member = member
         self._method = method
         self._done = done
-        self._report_outcome: CallEnded = ignore_outcome
+        self._observed = ObservedCall()
         self._is_open = True
         self._has_socket = member.application is not None
         self._has_run = False
@@ -44,9 +44,11 @@ class ClientCall:
     def begin(self, data: bytes, operations: int) -> None:
         """Sends the request, which carries this many operations."""
         member_id = self._member.member_id
-        self._report_outcome = self._world.observer.call_began(self._label, member_id, self._method, data, operations)
+        report = self._world.observer.call_began(self._label, member_id, self._method, data, operations)
+        self._observed = ObservedCall(report)
         message = Message(self._label, f"s{member_id}", self._method, Part.REQUEST)
-        self._network.send(message, data, self._world.durations.client_ms, None, self._arrive, self._lose)
+        latency_ms = self._world.durations.client_ms
+        self._observed.copies = self._network.send(message, data, latency_ms, None, self._arrive, self._lose)
 
     def _arrive(self, data: bytes) -> None:
         server = self._member.application
@@ -74,6 +76,7 @@ class ClientCall:
         self._network.send(message, answer, self._world.durations.client_ms, self._caller, arrive, self._lose)
 
     def _lose(self, delay_us: int) -> None:
+        self._observed.lost(self._world.timeline.now_us, delay_us)
         self._world.timeline.after(delay_us, self._caller, self._end, "dropped", None)
 
     def _fail(self) -> None:
@@ -85,5 +88,5 @@ class ClientCall:
     def _end(self, outcome: str, answer: bytes | None) -> None:
         if self._is_open:
             self._is_open = False
-            self._report_outcome(outcome)
+            self._observed.ended(outcome)
             self._done(answer)

@@ -17,6 +17,7 @@ from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Part
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.simulation.durations import RangeMs, draw_us
 from raft_actors.simulation.member.surroundings import BaseMember, PeerCall, TimedSurroundings
+from raft_actors.simulation.observer import ObservedCall
 from raft_actors.simulation.timeline import SimulatedProcess
 
 Arrive: TypeAlias = Callable[[Any], object]
@@ -27,7 +28,7 @@ Lost: TypeAlias = Callable[[int], object]
 class _Held(NamedTuple):
     seen: HeldCall
     deliver: Callable[[], None]
-    lost: Lost | None
+    lost: Lost
 
 
 class SimulatedNetwork:
@@ -46,9 +47,10 @@ class SimulatedNetwork:
 
     def request(self, call: PeerCall, content: Any) -> None:
         dst = call.callee.member_id
-        call.report_outcome = self._world.observer.call_began(call.src, dst, call.method, content, 0)
+        call.observed = ObservedCall(self._world.observer.call_began(call.src, dst, call.method, content, 0))
         message = Message(call.src, dst, call.method, Part.REQUEST)
-        self.send(message, content, self._link_ms, None, partial(call.callee.arrives, call), partial(self._lose, call))
+        arrive, lost = partial(call.callee.arrives, call), partial(self._lose, call)
+        call.observed.copies = self.send(message, content, self._link_ms, None, arrive, lost)
 
     def reply(self, call: PeerCall, content: Any) -> None:
         message = Message(call.callee.member_id, call.src, call.method, Part.REPLY)
@@ -59,10 +61,17 @@ class SimulatedNetwork:
         self._timeline.after(draw_us(self._rng, range_ms), call.caller, _end, call, "unavailable", None)
 
     def notify(self, src: MemberId | str, callee: BaseMember, method: str, content: Any) -> None:
+        """No caller waits for a one-way message, so its call ends when the message arrives or is dropped."""
+        observed = ObservedCall(self._world.observer.call_began(src, callee.member_id, method, content, 0))
+
+        def arrive(content: Any) -> None:
+            observed.ended("ok" if callee.notified(method, content) else "unavailable")
+
         message = Message(src, callee.member_id, method, Part.REQUEST)
-        self.send(message, content, self._link_ms, None, partial(callee.notified, method), None)
+        self.send(message, content, self._link_ms, None, arrive, lambda _: observed.ended("dropped"), is_awaited=False)
 
     def _lose(self, call: PeerCall, delay_us: int) -> None:
+        call.observed.lost(self._timeline.now_us, delay_us)
         self._timeline.after(delay_us, call.caller, _end, call, "dropped", None)
 
     # -- any message --------------------------------------------------------------------------------------------------
@@ -74,9 +83,13 @@ class SimulatedNetwork:
         latency_ms: RangeMs,
         receiver: SimulatedProcess | None,
         arrive: Arrive,
-        lost: Lost | None,
-    ) -> None:
-        """Sends a request or a reply. `arrive(content)` becomes an event of `receiver`, once for each copy."""
+        lost: Lost,
+        *,
+        is_awaited: bool = True,
+    ) -> int:
+        """Sends a request or a reply. `arrive(content)` becomes an event of `receiver`, once for each copy.
+
+        Returns the number of copies."""
         effect = self._plan.outcome(message, self._rng, len(content) if type(content) is bytes else 0)
         if effect.held_until_healed:
             seen = HeldCall(next(self._held_numbers), message, self._timeline.now_us // 1000)
@@ -84,13 +97,16 @@ class SimulatedNetwork:
             self._held[seen.number] = _Held(seen, deliver, lost)
         elif effect.delays_ms:
             self._deliver(effect.delays_ms, content, latency_ms, receiver, arrive)
-        elif lost is not None:
+        elif not is_awaited:
+            lost(0)
+        else:
             told_ms = effect.fails_after_ms
             lost(
                 draw_us(self._rng, LOST_CALL_TIMEOUT_MS)
                 if told_ms is None
                 else 1000 * told_ms + draw_us(self._rng, latency_ms)
             )
+        return len(effect.delays_ms)
 
     def _deliver(
         self,
@@ -116,7 +132,7 @@ class SimulatedNetwork:
             return False
         if arrive:
             held.deliver()
-        elif held.lost is not None:
+        else:
             held.lost(0)
         return True
 
@@ -130,5 +146,5 @@ class SimulatedNetwork:
 def _end(call: PeerCall, outcome: str, content: Any) -> None:
     if call.is_open:
         call.is_open = False
-        call.report_outcome(outcome)
+        call.observed.ended(outcome)
         call.ended(content)

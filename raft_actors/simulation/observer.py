@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from typing import Literal, TypeAlias
 
@@ -11,11 +11,10 @@ from raft_actors.core.messages import Envelope
 from raft_actors.core.types import LogIndex, MemberId, RequestId, RpcId
 from raft_actors.peer.snapshot_files import FileOrder, FileOrderResult
 from raft_actors.protocol.application_messages import ReadAnswer
+from raft_actors.recording.calls import CallEnded
 from raft_actors.storage.interface import Recovered
 
 ProcessKind: TypeAlias = Literal["peer", "server"]
-CallEnded: TypeAlias = Callable[[str], object]
-"""Receives a call's outcome: "ok", "dropped" by a fault rule, or "unavailable"."""
 
 
 class SnapshotStep(Enum):
@@ -32,8 +31,28 @@ class SnapshotStep(Enum):
     RESTORING = "its application read a slice"
 
 
-def ignore_outcome(outcome: str) -> None:
+def ignore_outcome(outcome: str, in_ms: float = 0) -> None:
     """The `CallEnded` of a call that is not observed."""
+
+
+class ObservedCall:
+    """Reports a call's outcome once: when the call ends, or as soon as no answer can arrive any more."""
+
+    def __init__(self, report: CallEnded = ignore_outcome) -> None:
+        self._report = report
+        self.copies = 1
+        """How often the request arrives. Each copy gets its own reply, so one lost reply does not decide the call."""
+        self._failures_us: list[int] = []
+
+    def ended(self, outcome: str, in_ms: float = 0) -> None:
+        report, self._report = self._report, ignore_outcome
+        report(outcome, in_ms)
+
+    def lost(self, now_us: int, delay_us: int) -> None:
+        """Notes that the request or a reply is lost, which the caller finds out after `delay_us`."""
+        self._failures_us.append(now_us + delay_us)
+        if len(self._failures_us) >= self.copies:
+            self.ended("dropped", (min(self._failures_us) - now_us) / 1000)
 
 
 class Observer:

@@ -23,13 +23,13 @@ from raft_actors.errors import RunError
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.status import PeerState, status_of_engine
 from raft_actors.protocol.peer_messages import headline
-from raft_actors.recording.calls import CallRecords
+from raft_actors.recording.calls import CallEnded, CallRecords
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows
 from raft_actors.recording.recorder import RowBuffer
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
-from raft_actors.simulation.observer import CallEnded, Observer, ProcessKind, ignore_outcome
+from raft_actors.simulation.observer import Observer, ProcessKind, ignore_outcome
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.world import World
 

@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 
 from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Node, Rule
+from raft_actors.network.pending import Dropped, ignore_drop
 
 Action: TypeAlias = Callable[[], None]
 
@@ -57,9 +58,9 @@ class Transit:
         self._late: list[tuple[int, int, Action]] = []
         """A heap of (due time, sequence number to keep ties in order, callback)."""
         self._held: dict[int, _Held] = {}
-        self._undecided: list[tuple[Message, int, Action, Action]] | None = None
-        """The messages that departed before the rules were known, as (message, size, arrive, lost). None once the rules
-        are known."""
+        self._undecided: list[tuple[Message, int, Action, Action, Dropped]] | None = None
+        """The messages that departed before the rules were known, as (message, size, arrive, lost, dropped). None
+        once the rules are known."""
 
     def wait_for_rules(self) -> None:
         """Queues all messages from now on, until the next `set_rules` supplies the rules."""
@@ -71,14 +72,22 @@ class Transit:
             return False
         return not any(rule.matches(message) for rule in self.plan.rules)
 
-    def depart(self, message: Message, size_bytes: int, now_ms: int, arrive: Action, lost: Action) -> bool:
+    def depart(
+        self,
+        message: Message,
+        size_bytes: int,
+        now_ms: int,
+        arrive: Action,
+        lost: Action,
+        dropped: Dropped = ignore_drop,
+    ) -> bool:
         """Sends one leg of a call. Returns True if the caller must deliver it right away. Otherwise `due` later returns
-        `arrive` once for each delivery, or `lost`."""
+        `arrive` once for each delivery, or `lost`. If a rule drops the message, `dropped` is called at once."""
         if self._undecided is not None:
             if len(self._undecided) >= UNDER_WAY_MAX:
                 self._later(now_ms, lost)
             else:
-                self._undecided.append((message, size_bytes, arrive, lost))
+                self._undecided.append((message, size_bytes, arrive, lost, dropped))
             return False
         outcome = self.plan.outcome(message, self._rng, size_bytes)
         is_untouched = not outcome.held_until_healed and outcome.delays_ms == (0,)  # one delivery, without delay
@@ -98,6 +107,7 @@ class Transit:
                     else outcome.fails_after_ms
                 )
                 self._later(now_ms + told_ms, lost)
+                dropped(told_ms)
             return False
         return True
 
@@ -105,8 +115,8 @@ class Transit:
         """Replaces all rules with these, and releases the messages that they do not hold."""
         self.plan.set_rules(rules)
         undecided, self._undecided = self._undecided or (), None
-        for message, size_bytes, arrive, lost in undecided:
-            if self.depart(message, size_bytes, now_ms, arrive, lost):
+        for message, size_bytes, arrive, lost, dropped in undecided:
+            if self.depart(message, size_bytes, now_ms, arrive, lost, dropped):
                 self._later(now_ms, arrive)
         for number, held in list(self._held.items()):
             if not self.plan.holds(held.seen.message):

@@ -49,7 +49,7 @@ from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
 from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
 from raft_actors.network.names import faults_name
-from raft_actors.network.pending import CallLost
+from raft_actors.network.pending import CallLost, Dropped, ignore_drop
 
 # -- the wire ---------------------------------------------------------------------------------------------------------
 
@@ -71,6 +71,7 @@ class _Call:
     """Makes the real Ray call, and returns its future."""
     ended: Ended
     """The caller's callback, which receives the completed future."""
+    dropped: Dropped
     begun: bool = False
     """Whether `_begin_late` has made the real call, so that a further delivery is the duplicate."""
     answered: bool = False
@@ -98,17 +99,27 @@ class FaultyWire:
         self._thread = threading.Thread(target=self._deliver_until_closed, name=f"faulty wire of {node}", daemon=True)
         self._thread.start()
 
-    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
-        call = _Call(dst, method, begin, ended)
+    def send(
+        self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
+    ) -> None:
+        call = _Call(dst, method, begin, ended, dropped)
         message = Message(self.node, dst, method, Part.REQUEST)
-        if self._depart(message, size_bytes, partial(self._begin_late, call), partial(self._lose, call)):
+        if self._depart(message, size_bytes, partial(self._begin_late, call), partial(self._lose, call), dropped):
             begin().add_done_callback(partial(self._answered, call))
 
     def is_clear(self, dst: Node, method: str) -> bool:
         request, reply = Message(self.node, dst, method, Part.REQUEST), Message(dst, self.node, method, Part.REPLY)
         return self._transit.is_clear(request) and self._transit.is_clear(reply)
 
-    def receive(self, dst: Node, method: str, size_bytes: int, answer: bytes | None, until_s: float) -> bool:
+    def receive(
+        self,
+        dst: Node,
+        method: str,
+        size_bytes: int,
+        answer: bytes | None,
+        until_s: float,
+        dropped: Dropped = ignore_drop,
+    ) -> bool:
         self._bypassed.outcome(Message(self.node, dst, method, Part.REQUEST), self._rng, size_bytes)
         if answer is None:  # a failure bypasses the rules
             return True
@@ -118,7 +129,7 @@ class FaultyWire:
             return True
         has_arrived: TimedQueue[bool] = TimedQueue()
         arrive, lost_ = partial(has_arrived.put, True), partial(has_arrived.put, False)
-        self._handed_over.append(partial(self._reply, reply, len(answer), arrive, lost_))
+        self._handed_over.append(partial(self._reply, reply, len(answer), arrive, lost_, dropped))
         self._wakeup.wake()
         try:
             return has_arrived.get(until_s - time.monotonic())
@@ -189,13 +200,13 @@ class FaultyWire:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _depart(self, message: Message, size_bytes: int, arrive: Action, lost_: Action) -> bool:
+    def _depart(self, message: Message, size_bytes: int, arrive: Action, lost_: Action, dropped: Dropped) -> bool:
         """Returns True if the caller must deliver the message now. Otherwise the wire's thread calls `arrive` or
         `lost_` later, unless the wire is closed."""
         with self._changed:
             if self.closed:
                 return False
-            at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_)
+            at_once = self._transit.depart(message, size_bytes, monotonic_ms(), arrive, lost_, dropped)
             if not at_once:
                 self._wakeup.wake()
             return at_once
@@ -219,10 +230,11 @@ class FaultyWire:
             self._end(call, future)
             return
         message = Message(call.dst, self.node, call.method, Part.REPLY)
-        self._reply(message, size_of(future.result()), partial(self._end, call, future), partial(self._lose, call))
+        arrive, lost_ = partial(self._end, call, future), partial(self._lose, call)
+        self._reply(message, size_of(future.result()), arrive, lost_, call.dropped)
 
-    def _reply(self, message: Message, size_bytes: int, arrive: Action, lost_: Action) -> None:
-        if self._depart(message, size_bytes, arrive, lost_):
+    def _reply(self, message: Message, size_bytes: int, arrive: Action, lost_: Action, dropped: Dropped) -> None:
+        if self._depart(message, size_bytes, arrive, lost_, dropped):
             arrive()
 
     def _end(self, call: _Call, future: Future[Any]) -> None:

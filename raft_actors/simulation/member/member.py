@@ -142,6 +142,7 @@ class SimulatedMember(ServersMember):
         else:
             self.peer.handle(self.peer.receive, call, content)
 
-    def notified(self, method: str, content: Any) -> None:
+    def notified(self, method: str, content: Any) -> bool:
         if self.peer is not None:
             self.peer.handle(self.peer.notified, method, content)
+        return self.peer is not None

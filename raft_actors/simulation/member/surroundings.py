@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol, TypeVar
 
@@ -17,7 +17,7 @@ from raft_actors.peer.snapshot_files import FileOrder
 from raft_actors.protocol.codec import Codec
 from raft_actors.simulation.disks import DiskSyncs
 from raft_actors.simulation.durations import Durations, draw_us
-from raft_actors.simulation.observer import CallEnded, Observer, ignore_outcome
+from raft_actors.simulation.observer import ObservedCall, Observer
 from raft_actors.simulation.timeline import EventTimeline, MemberClock, SimulatedProcess
 
 T = TypeVar("T")
@@ -44,8 +44,8 @@ class BaseMember(ABC):
         """Passes another peer's request to the process that runs now."""
 
     @abstractmethod
-    def notified(self, method: str, content: Any) -> None:
-        """Passes a one-way message to the peer, if one runs."""
+    def notified(self, method: str, content: Any) -> bool:
+        """Passes a one-way message to the peer. Returns False if none runs."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +60,7 @@ class PeerCall:
     """Takes the reply, or None if the call has failed."""
     rpc_id: RpcId | None = None
     """Only a Raft RPC has one."""
-    report_outcome: CallEnded = ignore_outcome
+    observed: ObservedCall = field(default_factory=ObservedCall)
     is_open: bool = True
 
 

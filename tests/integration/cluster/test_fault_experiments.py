@@ -15,7 +15,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from raft_actors import analysis
+from raft_actors import analysis, faults, kv
 from raft_actors.analysis.stats.disturbances import disturbances
 from raft_actors.kv.cli.bench_faults import Setup
 from raft_actors.kv.cli.bench_load import PlannedCall
@@ -52,6 +52,20 @@ def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: P
     assert run.ops.loc[(run.ops["op"] == "get") & (run.ops["status"] == "ok"), "found"].all()
     assert "1,000 of 1,000 keys of your program were seen after their last write" in report
     assert analysis.summary(run, "fault")["count"].tolist() == [50, 50]
+
+
+@pytest.mark.slow_cluster
+def test_each_dropped_call_has_its_row_although_the_run_ends_before_the_call_fails(tmp_path: Path) -> None:
+    with kv.start("drops", data_dir=str(tmp_path / "data"), faults=True, record_dir=str(tmp_path / "runs")) as store:
+        try:
+            with faults.connect("drops") as inject:
+                inject.drop(request=0.1, reply=0.05)
+                for number in range(100):
+                    store.put("k", number, timeout_s=60)
+        finally:
+            kv.shutdown("drops", delete_data=True)
+    run = analysis.load_run(max((tmp_path / "runs").iterdir()))
+    assert (run.rpcs["outcome"] == "dropped").sum() == analysis.detail(run.faults, "touched").sum() > 10
 
 
 @pytest.mark.slow_cluster

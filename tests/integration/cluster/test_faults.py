@@ -436,7 +436,7 @@ class TestProcesses:
 BY_CHANCE = {"stall", "waiting", "pressure", "disk_stuck", "disk_recovered", "join", "late", "unavailable"}
 """The kinds of events, methods and outcomes that depend on the timing, or on the machine."""
 ONE_WAY = {"hello", "report_hashes"}
-"""The calls whose answer is ignored. A simulation sends no answer, so they have no row."""
+"""The calls whose answer is ignored. They are rare, so a short run may have none."""
 
 
 def contents_of(run: Run) -> dict[str, object]:

@@ -94,6 +94,7 @@ class Member(InvitableMember):
         else:
             self.world.network.fail(call, is_callee_dead=True)
 
-    def notified(self, method: str, content: Any) -> None:
+    def notified(self, method: str, content: Any) -> bool:
         if self.peer is not None:
             self.peer.notified(method, content)
+        return self.peer is not None

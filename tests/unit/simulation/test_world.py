@@ -17,9 +17,10 @@ from raft_actors.faults.model.rules import SlowDisk
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.rejections import MachineStopped
+from raft_actors.recording.calls import CallEnded
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.member.member import SimulatedMember
-from raft_actors.simulation.observer import CallEnded, ProcessKind
+from raft_actors.simulation.observer import ProcessKind
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.world import World
 from tests.simulation.group.checks import Checks
@@ -59,7 +60,7 @@ class Outcomes(CheckingObserver):
         self.calls: list[tuple[int | str, int, str, str]] = []
 
     def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallEnded:
-        return lambda outcome: self.calls.append((src, dst, method, outcome))
+        return lambda outcome, in_ms=0: self.calls.append((src, dst, method, outcome))
 
 
 class Store:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from queue import Queue
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -20,6 +21,7 @@ from raft_actors.faults.model.rules import Cut, Delay, Drop, Duplicate, Message,
 from raft_actors.faults.model.wire import FaultyWire, size_of
 from raft_actors.network.actors import DIRECT
 from raft_actors.network.pending import CallLost
+from raft_actors.recording.calls import CallRecords
 from tests.support.peer.running import wait_for
 from tests.unit.faults.model.calls import (
     DEADLINE_S,
@@ -102,6 +104,16 @@ class TestBegin:
 
 class TestLost:
     """A lost request or reply raises `CallLost`."""
+
+    @pytest.mark.parametrize("part", Part)
+    @pytest.mark.parametrize("told_ms", [0, 60_000])
+    def test_it_has_one_row_even_before_it_fails(self, wire: FaultyWire, part: Part, told_ms: int) -> None:
+        records, call = CallRecords(HERE, recorder := mock.Mock(now_ns=lambda: 0)), Call(b"yes")
+        wire.set_rules([Drop(part=part, probability=1.0, told_ms=(told_ms, told_ms))])
+        wire.send(THERE, "append_entries", 0, call.begin, *records.watch(THERE, "append_entries", 0, call.told.put))
+        settle(wire)
+        rows = [each.args[1] for each in recorder.record.call_args_list]
+        assert [(row["outcome"], row["latency_ms"]) for row in rows] == [("dropped", told_ms)]
 
     def test_a_lost_request_never_reaches_the_callee(self, wire: FaultyWire) -> None:
         wire.set_rules([LOST_REQUESTS])
@@ -326,6 +338,12 @@ class TestBypass:
         assert self.receive(wire) == (column == "delayed")
         reply, request = wire.counts()
         assert (reply[column], request["untouched"], request["dropped"]) == (1, 1, 0)
+
+    def test_a_dropped_reply_is_reported_although_the_caller_stops_waiting_first(self, wire: FaultyWire) -> None:
+        wire.set_rules([Drop(src=THERE, probability=1.0, told_ms=(60_000, 60_000))])
+        dropped: Queue[float] = Queue()
+        assert not wire.receive(THERE, "query", 7, b"yes", time.monotonic() + 0.01, dropped.put)
+        assert dropped.get(timeout=DEADLINE_S) == 60_000
 
     def test_a_held_reply_waits_for_the_heal_but_not_beyond_the_callers_time(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REPLIES])
