@@ -41,11 +41,12 @@ from raft_actors.analysis.plots.time_axis import end_ns, hatch_disturbances, mar
 from raft_actors.analysis.run import Run, cached, origin_of
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.faults import program_ops
+from raft_actors.analysis.stats.gaps import end_of
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
-from raft_actors.analysis.stats.summary import end_of, grouped_ops
+from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.analysis.wording import counted, percent, simulated
 from raft_actors.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT

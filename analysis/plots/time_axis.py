@@ -22,9 +22,9 @@ from matplotlib.patches import Patch
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import DISTURBED, disturbances
-from raft_actors.analysis.stats.faults import fault_ends
+from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends
+from raft_actors.analysis.stats.gaps import run_end
 from raft_actors.analysis.stats.outages import unavailability
-from raft_actors.analysis.stats.summary import run_end
 from raft_actors.analysis.wording import fault_name, number
 
 FAULTS: Final = ("#B2182B", "#8C6D1F", "#6A3D9A", "#1B7837", "#4D4D4D", "#01665E", "#C51B7D", "#2166AC")
@@ -45,7 +45,7 @@ ROW_PT: Final = 23
 ROWS_MAX: Final = 3
 """The most rows of labels. If the labels need more, none is drawn, and the legend names the faults by their colours."""
 NEARBY_NS: Final = 1_000_000_000
-"""A fault's label shows a gap only if the gap began during the fault, or this soon after its start."""
+"""A fault's label shows a gap only if the gap began during the fault or its aftermath, or this soon after its start."""
 AXES_SHARE: Final = 0.85
 """The share of its width that the axes keep beside their legend: labels are placed before the layout is known."""
 
@@ -133,7 +133,8 @@ def name_faults(axes: Axes, run: Run) -> int:
     colours = _colours(run)
     # A fault has no cost if the run's size limit has deleted the operations of its time.
     costs = {cost["fault_id"]: cost for cost in unavailability(run).to_dict("records")}
-    records = faults.assign(t_end=fault_ends(faults)).to_dict("records")
+    last_ns = aftermaths(run)["end"]
+    records = faults.assign(t_end=last_ns.where(last_ns > effect_ends(run), fault_ends(faults))).to_dict("records")
     for name, row, fault in zip(names, reversed(rows), records, strict=True):
         text, cost = f"{name}\n", costs.get(fault["fault_id"])
         # A gap that began well after the fault is left out, because the label would show it at the wrong time.

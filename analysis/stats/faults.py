@@ -18,20 +18,21 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import astuple, dataclass
+from itertools import pairwise
 from typing import Any, Final
 
 import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.frames import attach_note, detail, is_of_actors, note_of, selected
-from raft_actors.analysis.run import Run, cached, seed_of
+from raft_actors.analysis.run import Run, cached, seed_of, with_cache
+from raft_actors.analysis.stats.gaps import NEVER, end_of, gaps_of_run
 from raft_actors.analysis.wording import fault_name
 from raft_actors.recording.schema import SETUP_CLIENT, STEP_END, STEP_START
 
 KILLS: Final = ("kill", "remove_actor", "wipe", "damage", "kill_node")
 """The kinds of faults that end a member's processes."""
-NEVER: Final = 2**62
-"""A time after the end of every run, in ns. Adding a duration to it does not overflow an int64."""
+DEFAULT_ELECTION_TIMEOUT_MS: Final = 1200
 NO_FAULT: Final = "none"
 STEP_PREFIX: Final = "step_"
 """Begins the columns of a step's parameters, so that the offered `rate` cannot hide the measured one."""
@@ -93,6 +94,57 @@ def effect_ends(run: Run) -> pd.Series[int]:
     return pd.Series(ends, index=run.faults.index)
 
 
+@cached
+def aftermaths(run: Run) -> pd.DataFrame:
+    """Returns the `begin` and `end` of the outage that each fault has left behind; its effect's end twice without one.
+
+    For example, an isolated follower returns with a higher term, and the leader steps down. The store worked while the
+    fault was in force, but this outage is its cost. An outage belongs to a fault if it is under way at the fault's end,
+    or if the leader steps down within the longest election timeout after that. The next fault ends an aftermath, so
+    the steps of a sweep stay apart.
+    """
+    starts, ends = run.faults["t_start"].to_numpy(), effect_ends(run).to_numpy()
+    next_starts = [
+        starts[(starts > start) & (starts >= end)].min(initial=NEVER)
+        for start, end in zip(starts, fault_ends(run.faults), strict=True)
+    ]
+    spans = np.column_stack([ends, ends])
+    if len(rows := np.flatnonzero(ends < next_starts)):
+        gaps, vacancies, timeout_ns = gaps_of_run(run), list(_vacancies(run)), _election_timeout_ns(run)
+        due_ns = run.ops["t_intended"].fillna(run.ops["t_invoke"]).to_numpy("int64")
+        invoked_ns, ended_ns = run.ops["t_invoke"].to_numpy("int64"), end_of(run.ops).to_numpy()
+        for row in rows:
+            end, latest = ends[row], min(ends[row] + timeout_ns, next_starts[row] - 1)
+            found = [(begin, until) for begin, until in gaps.outages if begin <= end < until]
+            found += [(lost, elected) for lost, elected in vacancies if lost <= latest and end < elected]
+            if found:
+                begin, until = min(found)[0], max(until for _, until in found)
+                is_caught = (invoked_ns < begin) & (ended_ns > begin)
+                first_due = due_ns[is_caught].min(initial=begin)
+                spans[row] = max(end, first_due), min(gaps.silent_until(until), next_starts[row])
+    return pd.DataFrame(spans, columns=["begin", "end"], index=run.faults.index)
+
+
+def _vacancies(run: Run) -> Iterator[tuple[int, int]]:
+    """Yields when each leader stepped down, and when its successor was elected, or `NEVER`.
+
+    A leader that is cut off may step down only after that election, which then counts as both times.
+    """
+    leaders, roles = (run.events[run.events["kind"] == kind] for kind in ("leader", "role"))
+    leaders, roles = leaders[~detail(leaders, "term").duplicated()], roles[detail(roles, "role") == "follower"]
+    (elected_ns, winners), (followed_ns, follower) = (
+        (rows["t_event"].to_numpy(), rows["member"].to_numpy("int64", na_value=-1)) for rows in (leaders, roles)
+    )
+    for member, (elected, replaced) in zip(winners, pairwise([*elected_ns, NEVER]), strict=True):
+        yield followed_ns[(follower == member) & (followed_ns > elected)].min(initial=replaced), replaced
+
+
+def _election_timeout_ns(run: Run) -> int:
+    """Returns the longest election timeout; the default one for a run without a valid setting."""
+    ms = run.meta.get("config", {}).get("election_timeout_ms_max")
+    return 1_000_000 * (ms if isinstance(ms, int) and 0 < ms < 2**32 else DEFAULT_ELECTION_TIMEOUT_MS)
+
+
 @dataclass(frozen=True, slots=True)
 class FaultDescription:
     """What a fault does, whenever it does so. A fault that is injected twice has the same description twice."""
@@ -152,6 +204,7 @@ def fault_sets(run: Run) -> FaultSets:
 
 def add_fault_columns(run: Run) -> None:
     """Adds the column `fault` to the run's `ops` and `rpcs`."""
+    run = with_cache(run)  # it has the same frames
     attach_sets(run.ops, run)
     run.rpcs["fault"], _ = _sets_at(run, run.rpcs["t_sent"])
 
@@ -159,7 +212,11 @@ def add_fault_columns(run: Run) -> None:
 def _sets_at(run: Run, times_ns: pd.Series[int]) -> tuple[pd.Series[Any], dict[str, list[FaultDescription]]]:
     """Returns the name of the set that was in force at each time, and the faults of each of those sets."""
     faults = map(_describe, run.faults["kind"], run.faults["target"], run.faults["params"], _roles(run))
-    periods = [*zip(faults, run.faults["t_start"], effect_ends(run), strict=True), *marked_steps(run)]
+    spans = zip(run.faults["t_start"], effect_ends(run), strict=True)
+    periods: list[tuple[FaultDescription, int, int]] = []
+    for fault, span, (begin, end) in zip(faults, spans, aftermaths(run).to_numpy(), strict=True):
+        periods += [(fault, *span), (fault, begin, end)]
+    periods += marked_steps(run)
     starts, ends = (np.array([period[place] for period in periods], dtype="int64") for place in (1, 2))
     times = times_ns.to_numpy(dtype="int64")
     # The set changes only where a fault begins or ends. So look up one time of each interval between such changes.

@@ -9,6 +9,10 @@ fails once and then sleeps for a minute shows a short one.
 
 Writes and reads have separate gaps, because one kind may be answered while the other waits. Stale reads are in neither:
 any member answers them.
+
+An *outage* is a gap that stands out: it lasts at least `OUTAGE_MS_MIN`, and `OUTAGE_FACTOR` times the usual latency
+before it and after it. So a distant client, each of whose puts takes 300 ms, has no outage. Neither is the wait for the
+run's first answer one, which includes connecting.
 """
 
 from __future__ import annotations
@@ -16,15 +20,23 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import cached_property
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 
+from raft_actors.analysis.arguments import clock_bound
+from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import ANSWER_COLUMNS, is_answered
-from raft_actors.analysis.stats.faults import NEVER
-from raft_actors.recording.schema import INT64_MIN
+from raft_actors.recording.schema import INT64_MIN, WRITE_OPS
 
+NEVER: Final = 2**62
+"""A time after the end of every run, in ns. Adding a duration to it does not overflow an int64."""
+OUTAGE_MS_MIN: Final = 250
+OUTAGE_FACTOR: Final = 5
+NEARBY_ANSWERS: Final = 10
+"""The median of this many answers, on one side of a gap, is the usual latency there."""
 RETRY_NS: Final = 2_000_000_000
 """An operation that follows a failure within this time continues the failure's gap, however short that gap was."""
 GAP: Final = {
@@ -38,6 +50,37 @@ GAP: Final = {
 """The columns that describe a gap, with their dtypes."""
 
 
+class Outage(NamedTuple):
+    """Times are ns since the run's start."""
+
+    begin: int
+    end: int
+
+    @property
+    def ms(self) -> float:
+        return (self.end - self.begin) / 1e6
+
+
+def gaps_of_run(run: Run, writes: frozenset[str] = WRITE_OPS) -> Gaps:
+    return _cached_gaps(run, writes)  # `cached` would keep two results for a default that is passed and left out
+
+
+@cached
+def _cached_gaps(run: Run, writes: frozenset[str]) -> Gaps:
+    return Gaps(run.ops, writes, run_end(run.ops, run.events, run.meta.get("t_end")), clock_bound(run, "ops"))
+
+
+def end_of(ops: pd.DataFrame) -> pd.Series[int]:
+    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
+    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
+
+
+def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
+    """Returns the run's end in ns since its start: `t_end`, or the last time in ops and events if that is later."""
+    known = [int(times.max()) for times in (end_of(ops), events["t_event"]) if len(times)]
+    return max(known if t_end is None else [*known, t_end], default=0)
+
+
 class Gaps:
     """All gaps of a run, of writes and of reads."""
 
@@ -46,6 +89,7 @@ class Gaps:
         is_read = ~is_write & (ops["consistency"] != "stale")
         ops = ops.filter(["t_invoke", "t_return", *ANSWER_COLUMNS])
         self._writes, self._reads = (_GapsOfKind(ops[is_kind], t_end) for is_kind in (is_write, is_read))
+        self._ops, self._is_counted = ops, is_write | is_read
         self._measurable_ms_min = 2 * clock_bound_ns / 1e6
         """The shortest gap that is reported. A shorter gap may be only the skew between two clients' clocks."""
 
@@ -69,6 +113,30 @@ class Gaps:
     def silent_until(self, at_ns: int) -> int:
         """Returns when the gaps that were open at this time had ended, or `at_ns` if no client waited."""
         return max(self._writes.silent_until(at_ns), self._reads.silent_until(at_ns))
+
+    @cached_property
+    def outages(self) -> list[Outage]:
+        """The outages, in order. Where those of writes and of reads overlap, the longer one stands for both."""
+        least_ns = 1e6 * max(OUTAGE_MS_MIN, self._measurable_ms_min)
+        long_gaps = sorted([*self._writes.at_least(least_ns), *self._reads.at_least(least_ns)])
+        if not long_gaps:
+            return []
+        answers = self._ops.loc[self._is_counted & is_answered(self._ops), ["t_invoke", "t_return"]].dropna()
+        invoked, returned = answers.to_numpy(dtype="int64").T
+        took_ns, by_invocation, by_return = returned - invoked, np.argsort(invoked), np.argsort(returned)
+        invoked, returned = invoked[by_invocation], returned[by_return]
+        found: list[Outage] = []
+        for gap in long_gaps:
+            before = by_return[: np.searchsorted(returned, gap.begin, "right")][-NEARBY_ANSWERS:]
+            after = by_invocation[np.searchsorted(invoked, gap.end) :][:NEARBY_ANSWERS]
+            usual_ns = [np.median(took_ns[side]) for side in (before, after) if len(side)]
+            if not len(before) or gap.end - gap.begin < OUTAGE_FACTOR * max(usual_ns):
+                continue
+            if not found or found[-1].end <= gap.begin:
+                found.append(gap)
+            elif gap.ms > found[-1].ms:
+                found[-1] = gap
+        return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +196,10 @@ class _GapsOfKind:
         position = np.searchsorted(self._ends, at_ns)
         is_open = position < len(self._ends) and self._begins[position] <= at_ns
         return int(self._ends[position]) if is_open else at_ns
+
+    def at_least(self, length_ns: float) -> Iterator[Outage]:
+        is_long = self._ends - self._begins >= length_ns
+        return map(Outage, self._begins[is_long].tolist(), self._ends[is_long].tolist())
 
     def longest(self, start: int, until: int) -> _Gap:
         """Returns the gap of this period that was the longest by the period's end.

@@ -22,10 +22,10 @@ from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered
-from raft_actors.analysis.stats.faults import NEVER, effect_ends, fault_ends
-from raft_actors.analysis.stats.gaps import GAP, Gaps
+from raft_actors.analysis.stats.faults import aftermaths, fault_ends
+from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, end_of, gaps_of_run, run_end
 from raft_actors.analysis.stats.replication import CANDIDATES
-from raft_actors.analysis.stats.summary import end_of, quantiles_by, run_end
+from raft_actors.analysis.stats.summary import quantiles_by
 from raft_actors.checks import checked
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, WRITE_OPS
@@ -62,6 +62,8 @@ SETTLED: Final = r"elected|follows member \d+"
 """Matches the `why` of the role events with which a member learns who leads."""
 ROUTINE: Final = r"term \d+|a majority would vote for us"
 """Matches the `why` of the role events that every election has, whatever its reason."""
+HANDED_OVER: Final = "its leader hands over"
+"""The `why` of a candidate whose higher term the former leader has asked for."""
 OPS_COLUMNS: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "term", "consistency")
 
 
@@ -72,6 +74,8 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
     Each row covers the fault's *period*, which lasts while the fault is in force, and until the store has recovered:
     a killed member runs again, a killed leader has a successor, and an operation that began after that is answered.
     An idle store cannot show that it answers, so a period without waiting clients also ends with the next fault.
+    If the leader steps down within the longest election timeout after the fault, and before another fault, the period
+    includes that outage.
 
     in_force: whether the fault had not ended when the recording did. overlaps: the ids of the faults whose periods
     overlap this one, as in "f2, f3", or null. Each of these faults shows what happened in the common time.
@@ -102,7 +106,7 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
     ops, t_run_end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
     invoked, op_ends = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(t_run_end).to_numpy("int64")
     events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
-    gaps, changes = _gaps_of(run, frozenset(writes)), _leader_changes(ops, run.events)
+    gaps, changes = gaps_of_run(run, frozenset(writes)), _leader_changes(ops, run.events)
     roles = run.events[run.events["kind"] == "role"]
     campaigns = roles.loc[detail(roles, "role").isin(CANDIDATES), "t_event"].to_numpy("int64")
     elected = np.array([change.t_leader for change in changes], dtype="int64")
@@ -167,7 +171,7 @@ def _periods(run: Run, gaps: Gaps, skew_ns: int) -> Any:
     invoked, returned = run.ops.loc[is_answer, ["t_invoke", "t_return"]].dropna().to_numpy(dtype="int64").T
     starts = run.faults["t_start"].to_numpy()
     rows = []
-    for start, effect_end in zip(starts, effect_ends(run), strict=True):
+    for start, effect_end in zip(starts, aftermaths(run)["end"], strict=True):
         outage_end = gaps.silent_until(effect_end)
         answered_again = returned[invoked >= effect_end + skew_ns].min(initial=NEVER)
         next_start = starts[(starts > start) & (starts >= outage_end)].min(initial=NEVER)
@@ -218,12 +222,14 @@ def leader_gaps(
     ops, events = frame_of(ops, "ops", *OPS_COLUMNS), frame_of(events, "events", "t_event", "member", "kind", "details")
     reject_several_runs(ops, events)
     if run is not None and is_whole_run:
-        gaps = _gaps_of(run, frozenset(writes))
+        gaps = gaps_of_run(run, frozenset(writes))
     else:
         gaps = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns)
     failed = ops[~is_answered(ops)]
+    states = events[events["kind"] == "state"]
     roles = events[events["kind"] == "role"].sort_values("t_event", kind="stable")
     roles = roles.assign(term=detail(roles, "term"), why=detail(roles, "why").astype("string")).dropna(subset="why")
+    restarts = list(states[detail(states, "state") == "running"].dropna(subset="member").itertuples())
     explained_roles = list(roles[["t_event", "member", "term", "why"]].dropna(subset="member").itertuples())
     invoked, ended, costs_of_failed = failed["t_invoke"].to_numpy("int64"), end_of(failed).to_numpy(), _Costs(failed)
     rows, before = [], None
@@ -235,7 +241,7 @@ def leader_gaps(
             "term": change.term,
             "t_leader": change.t_leader,
             "leader_before": None if before is None else before.leader,
-            "reason": None if before is None else _reason(explained_roles, before, change),
+            "reason": None if before is None else _reason(explained_roles, restarts, before, change),
             "leader_after": change.leader,
         }
         rows.append(who | gap | costs | {"recovered": change.t_answered < INT64_MAX})
@@ -245,12 +251,7 @@ def leader_gaps(
 
 def longest_gap(run: Run) -> dict[str, Any]:
     """Returns the columns of `GAP` for the whole run: a store may be silent without a fault, too."""
-    return _gaps_of(run, WRITE_OPS).longest(INT64_MIN, INT64_MAX)
-
-
-@cached
-def _gaps_of(run: Run, writes: frozenset[str]) -> Gaps:
-    return Gaps(run.ops, writes, run_end(run.ops, run.events, run.meta.get("t_end")), clock_bound(run, "ops"))
+    return gaps_of_run(run).longest(INT64_MIN, INT64_MAX)
 
 
 def _has_operations(run: Run, at_ns: int) -> bool:
@@ -264,7 +265,7 @@ def _table(run: Run | None, rows: list[dict[str, Any]], dtypes: dict[str, str]) 
     return table if run is None else table.assign(**dict(warnings_of_gaps(run, table)))
 
 
-def _reason(roles: Sequence[Any], before: _LeaderChange, change: _LeaderChange) -> str | None:
+def _reason(roles: Sequence[Any], restarts: Sequence[Any], before: _LeaderChange, change: _LeaderChange) -> str | None:
     """Returns what the former leader has recorded when it stepped down, and the new leader before it campaigned."""
     # A leader that is cut off may notice that only after its successor's election.
     of_former = [role for role in roles if role.member == before.leader and role.term == before.term]
@@ -272,10 +273,25 @@ def _reason(roles: Sequence[Any], before: _LeaderChange, change: _LeaderChange) 
     of_winner = [role for role in roles if role.member == change.leader and role.t_event < change.t_leader]
     since_settled = list(takewhile(lambda role: not re.fullmatch(SETTLED, role.why), reversed(of_winner)))[::-1]
     by_member = defaultdict(list)
+    is_handed_over = any(role.why == HANDED_OVER for role in since_settled)
+    if not is_handed_over and (term := _deposing_term(roles, restarts, before, change)):
+        by_member[before.leader].append(f"saw the higher term {term}")
     for member, why in dict.fromkeys((role.member, role.why) for role in [*stepped_down, *since_settled]):
         if not re.fullmatch(ROUTINE, why):
             by_member[member].append(why)
     return "; ".join(f"member {member}: {', '.join(whys)}" for member, whys in by_member.items()) or None
+
+
+def _deposing_term(
+    roles: Sequence[Any], restarts: Sequence[Any], before: _LeaderChange, change: _LeaderChange
+) -> int | None:
+    """Returns the higher term that made the former leader step down, unless it was replaced or restarted by then."""
+    restarted = [each.t_event for each in restarts if each.member == before.leader and each.t_event > before.t_leader]
+    until = min([change.t_leader, *restarted])
+    for role in roles:
+        if role.member == before.leader and before.t_leader < role.t_event < until:
+            return int(found[1]) if (found := re.fullmatch(r"term (\d{1,19})", role.why)) else None
+    return None
 
 
 class _Costs:

@@ -17,7 +17,8 @@ import pandas as pd
 from raft_actors.analysis.arguments import frame_of, positive_time_span
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
-from raft_actors.analysis.stats.summary import end_of, grouped_ops, quantiles_by
+from raft_actors.analysis.stats.gaps import end_of
+from raft_actors.analysis.stats.summary import grouped_ops, quantiles_by
 from raft_actors.checks import SHARE, checked, each
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)

@@ -27,6 +27,7 @@ from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import warnings_of_steps
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.faults import attach_sets, attached_sets, fault_ends
+from raft_actors.analysis.stats.gaps import end_of
 from raft_actors.analysis.stats.ranks import is_enough, rank
 from raft_actors.checks import checked
 from raft_actors.errors import ConfigError
@@ -46,10 +47,11 @@ def summary(
     `by` names columns of `ops`. If a whole run is passed, it may also name "phase" (see `phases`).
 
     "fault" is the set of faults that were in force when an operation was due, or else invoked: "none", or a name such
-    as "drop request=0.05 reply=0.05". A kill counts until its member runs again. The faults' parameters become columns,
-    named by fault and argument, such as `drop_request` and `delay_ms_max`, also for a filtered frame or one from
-    `concat`. A block of `mark_step(rate=200)` counts like a fault, with the column `step_rate`. The operations with
-    which `raft-kv bench` loads its keys and reads them back are in no row, by "fault" or by "phase".
+    as "drop request=0.05 reply=0.05". A kill counts until its member runs again. An outage that outlasts a fault, or
+    that the fault's end sets off, counts for that fault. The faults' parameters become columns, named by fault and
+    argument, such as `drop_request` and `delay_ms_max`, also for a filtered frame or one from `concat`. A block of
+    `mark_step(rate=200)` counts like a fault, with the column `step_rate`. The operations with which `raft-kv bench`
+    loads its keys and reads them back are in no row, by "fault" or by "phase".
 
     Grouping a whole run by "fault" adds the column `warning`: "disturbed" if a member or the driver stalled and no
     fault explains that, "driver behind" if the driver did not keep its rate, else null. `evidence` has the details.
@@ -203,17 +205,6 @@ def _ends_of_failures(begin: pd.Series[int], end: pd.Series[int]) -> pd.Series[i
     """
     next_begin = begin.shift(-1, fill_value=INT64_MAX)
     return next_begin.clip(upper=end).where(next_begin <= end + PAUSE_NS, begin)
-
-
-def end_of(ops: pd.DataFrame) -> pd.Series[int]:
-    """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
-    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
-
-
-def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
-    """Returns the run's end in ns since its start: `t_end`, or the last time in ops and events if that is later."""
-    known = [int(times.max()) for times in (end_of(ops), events["t_event"]) if len(times)]
-    return max(known if t_end is None else [*known, t_end], default=0)
 
 
 @checked(after=time_span, clock_bound_ns=NANOSECONDS)

@@ -183,6 +183,30 @@ class TestThePeriodOfAFault:
         assert list(labels_of(analysis.plot_rate(run))) == ["delay member 1\n", "kill member 1\ngap 1,100 ms"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("faults", "steps_down", "counts"),
+    [
+        ([(1, 4.5, "cut")], False, {"none": 120, "cut": 80}),
+        ([(1, 3, "cut")], True, {"none": 140, "cut": 60}),
+        ([(1, 3, "cut")], False, {"none": 160, "cut": 40}),
+        ([(1, 2.7, "cut")], True, {"none": 166, "cut": 34}),
+        ([(1, 3, "cut"), (3.5, 3.6, "delay")], True, {"none": 138, "cut": 40, "delay": 22}),
+        ([(1, 4.5, "cut"), (4.5, 6, "delay")], True, {"none": 100, "cut": 70, "delay": 30}),
+    ],
+    ids=["under way", "set off", "the leader stays", "too late", "after another fault", "in a sweep"],
+)
+def test_only_the_outage_that_a_fault_leaves_behind_gets_its_label(
+    faults: list[tuple[float, float, str]], steps_down: bool, counts: dict[str, int]
+) -> None:
+    """The store answers nothing from 4 s to 5 s."""
+    ops = [*steady(0, 4), *(op(4 + at / 20, 1000 - 50 * at) for at in range(20)), *steady(5, 10)]
+    events = [event(0, 1, "leader", term=1), event(4.002, 1, "role", role="follower"), event(4.9, 0, "leader", term=2)]
+    run = run_of(ops, events=events if steps_down else events[:1], faults=[fault(*each) for each in faults])
+    table = analysis.summary(run, "fault")
+    assert dict(zip(table["fault"].str.removesuffix(" member 1"), table["count"], strict=True)) == counts
+
+
 class TestASweep:
     @pytest.fixture
     def run(self) -> Run:

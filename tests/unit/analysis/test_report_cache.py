@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raft_actors import analysis
-from raft_actors.analysis.stats import disturbances, outages
+from raft_actors.analysis.stats import disturbances, gaps, outages
 from tests.support.analysis.runs import S, event, fault, op, run_of, steady
 
 
@@ -24,7 +24,7 @@ def test_a_report_computes_each_table_once(tmp_path: Path, monkeypatch: pytest.M
         calls[name] += 1
         return original(*arguments)
 
-    for module, name in ((outages, "Gaps"), (outages, "_periods"), (disturbances, "_stalling_faults")):
+    for module, name in ((gaps, "Gaps"), (outages, "_periods"), (disturbances, "_stalling_faults")):
         monkeypatch.setattr(module, name, partial(counted, name, getattr(module, name)))
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
     stall = event(3, 0, "stall", process="peer", ms=300, cpu_ms=0)

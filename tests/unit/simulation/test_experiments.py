@@ -3,13 +3,46 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import pytest
 
 import raft_actors
 from raft_actors import analysis, kv
+from raft_actors.faults import Part
+from tests.support.analysis.runs import labels_of
 
 pytestmark = pytest.mark.long
+
+
+@contextmanager
+def loaded(**options: Any) -> Iterator[raft_actors.Simulation[kv.Client]]:
+    """Starts 50 puts a second, from one second before the block until three seconds after it."""
+
+    async def load(store: kv.Client) -> None:
+        while True:
+            store.submit_put("k", 1)
+            await asyncio.sleep(0.02)
+
+    with raft_actors.simulate(**options) as sim:
+        loading = sim.spawn(load(sim.connect()))
+        sim.sleep(1)
+        yield sim
+        sim.sleep(3)
+        loading.cancel()
+        sim.sleep(0.1)
+
+
+@pytest.fixture(scope="module")
+def deposed() -> analysis.Run:
+    """Without pre-vote, an isolated follower returns with a higher term."""
+    with loaded(members=5, pre_vote=False) as sim:
+        sim.faults.isolate("follower")
+        sim.sleep(5)
+        sim.faults.heal()
+    return sim.run
 
 
 def test_callers_who_wait_for_a_lock_have_not_stalled() -> None:
@@ -60,3 +93,22 @@ class TestDroppedCalls:
             assert read.result() == 1
         assert sum(row["dropped"] for row in sim.faults.counts()) == 1
         assert set(sim.run.rpcs["outcome"]) == {"ok"}
+
+
+class TestTheAftermathOfAFault:
+    def test_a_returning_followers_outage_is_in_the_faults_rows(self, deposed: analysis.Run) -> None:
+        change = analysis.leader_gaps(deposed).iloc[-1]
+        assert change["reason"].startswith(f"member {change['leader_before']}: saw the higher term ")
+        assert analysis.unavailability(deposed)["gap_ms"].item() == change["gap_ms"] > 600
+        without, under = analysis.summary(deposed, "fault")["max_ms"]
+        assert without < 30 < 600 < under
+        assert deposed.rpcs.query("method == 'request_vote'")["fault"].iloc[-1] == "isolate member 1"
+        assert f"gap {change['gap_ms']:,.0f} ms" in "".join(labels_of(analysis.plot_rate(deposed)))
+
+    def test_a_leader_that_was_killed_does_not_name_the_term_that_it_sees_after_its_restart(self) -> None:
+        with loaded() as sim:
+            sim.faults.kill(0, 1, 2)
+            sim.faults.cut(0, None, method="request_vote", part=Part.REQUEST)
+            sim.faults.cut(1, 2)
+            sim.sleep(2)
+        assert "higher term" not in analysis.leader_gaps(sim.run)["reason"].iloc[-1]
