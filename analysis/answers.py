@@ -20,7 +20,8 @@ from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call
 from raft_actors.analysis.stats.disturbances import DISTURBED, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
-from raft_actors.analysis.stats.outages import longest_gap, unavailability
+from raft_actors.analysis.stats.gaps import gaps_of_run
+from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
     actor_name,
@@ -115,7 +116,8 @@ def _failures(run: Run) -> Iterator[Finding]:
 def was_anything_slow(run: Run) -> list[Finding]:
     """Returns the longest wait as the headline, then the longest of each other kind, and what the run cannot show.
 
-    A failure counts as the longest wait of all, because its caller never got an answer.
+    A failure counts as the longest wait of all, because its caller never got an answer. An outage is slow even if it
+    is shorter than `SLOW_MS`.
     """
     waits = [*_longest_crash(run), *_slowest_load(run), *_slowest_call(run), *_slowest_operation(run)]
     waits += _dead_hosts(run)
@@ -125,7 +127,7 @@ def was_anything_slow(run: Run) -> list[Finding]:
     else:
         waits += _longest_silence(run)
     facts = [Finding("open" if ms >= SLOW_MS else "plain", text) for ms, text in sorted(waits, reverse=True)]
-    facts = [*_unanswered(run), *facts]
+    facts = sorted([*_unanswered(run), *facts, *_outages(run)], key=lambda fact: fact.tone != "open")
     if not facts:
         headline = Finding("open", "The run cannot tell: it has no answered call.")
     elif facts[0].tone == "open":
@@ -133,6 +135,11 @@ def was_anything_slow(run: Run) -> list[Finding]:
     else:
         headline = Finding("open" if doubts else "good", "No recorded wait took as long as a second.")
     return [headline, *_disturbances(run), *facts, *_busiest_method(run), *doubts]
+
+
+def _outages(run: Run) -> Iterator[Finding]:
+    if not _lacks_operations(run) and (outages := gaps_of_run(run).outages):
+        yield Finding("open", f"The store had {describe_outages(outages, run)}.")
 
 
 def _disturbances(run: Run) -> Iterator[Finding]:
@@ -209,9 +216,7 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
         return
     text = f"The store's longest gap in its answers was {duration(gap_ms)}"
     began_s = longest["t_gap_start"] / 1e9
-    costs = unavailability(run)
-    with_this_gap = costs.loc[costs["t_gap_start"].isin([longest["t_gap_start"]]), "fault_id"]
-    faults = run.faults[run.faults["fault_id"].isin(with_this_gap)]
+    faults = faults_with_gap(run, longest["t_gap_start"])
     if warnings_of_gaps(run, pd.DataFrame([longest]))["warning"].notna().any():
         text += " (disturbed by a stall)"
     if faults.empty:

@@ -41,7 +41,7 @@ from raft_actors.analysis.plots.time_axis import end_ns, hatch_disturbances, mar
 from raft_actors.analysis.run import Run, cached, origin_of
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.faults import program_ops
-from raft_actors.analysis.stats.gaps import end_of
+from raft_actors.analysis.stats.gaps import end_of, gaps_of_run
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
@@ -209,6 +209,8 @@ def _load(ops: pd.DataFrame) -> str:
 def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     """Plots the answered operations per second, by operation, and the failed ones. Each fault starts a new window.
 
+    An outage has its own window, so it shows even if it is shorter than `window`.
+
     Args:
         run: A run, from `load_run`.
         window: Length of a window, as pandas writes it: "1s", "100ms".
@@ -217,7 +219,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    edges = edges_at_faults(require_run(run), window)
+    edges = edges_at_faults(require_run(run), window, gaps_of_run(run).outages)
     axes, ops = axes_for(ax, run), run.ops
     # An answered operation is counted under its kind, and a failed one under its status.
     names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string"))

@@ -23,9 +23,10 @@ from raft_actors.analysis.run import Run, cached, trimmed_until_ns
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.faults import aftermaths, fault_ends
-from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, end_of, gaps_of_run, run_end
+from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, Outage, end_of, gaps_of_run, run_end
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import quantiles_by
+from raft_actors.analysis.wording import duration, fault_name
 from raft_actors.checks import checked
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, WRITE_OPS
@@ -252,6 +253,24 @@ def leader_gaps(
 def longest_gap(run: Run) -> dict[str, Any]:
     """Returns the columns of `GAP` for the whole run: a store may be silent without a fault, too."""
     return gaps_of_run(run).longest(INT64_MIN, INT64_MAX)
+
+
+def describe_outages(outages: Sequence[Outage], run: Run | None) -> str:
+    """Returns a phrase such as "an outage of 685 ms at 6.1 s, after “kill member 0”". Only a run has the faults."""
+    longest = max(outages, key=lambda outage: outage.ms)
+    which = "an outage" if len(outages) == 1 else f"{len(outages):,} outages, the longest"
+    text = f"{which} of {duration(longest.ms)} at {longest.begin / 1e9:,.1f} s"
+    if run is None or (faults := faults_with_gap(run, longest.begin)).empty:
+        return text
+    # A fault that has been in force all along shares the gap, so name the one that began or ended closest to it.
+    distances_ns = np.minimum(abs(faults["t_start"] - longest.begin), abs(fault_ends(faults) - longest.begin))
+    return f"{text}, after “{fault_name(*faults.iloc[distances_ns.argmin()][['kind', 'target', 'params']])}”"
+
+
+def faults_with_gap(run: Run, t_gap_start: int) -> pd.DataFrame:
+    """Returns the rows of `run.faults` whose longest gap began at this time."""
+    costs = unavailability(run)
+    return run.faults[run.faults["fault_id"].isin(costs.loc[costs["t_gap_start"].isin([t_gap_start]), "fault_id"])]
 
 
 def _has_operations(run: Run, at_ns: int) -> bool:

@@ -7,6 +7,7 @@ average the quantiles of several windows: recompute them from the operations.
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, Final
@@ -17,7 +18,7 @@ import pandas as pd
 from raft_actors.analysis.arguments import frame_of, positive_time_span
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
-from raft_actors.analysis.stats.gaps import end_of
+from raft_actors.analysis.stats.gaps import Outage, end_of
 from raft_actors.analysis.stats.summary import grouped_ops, quantiles_by
 from raft_actors.checks import SHARE, checked, each
 
@@ -79,23 +80,44 @@ def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.Datet
     return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
 
 
-def edges_at_faults(run: Run, window: str) -> Any:
+def edges_at_faults(run: Run, window: str, outages: Sequence[Outage] = ()) -> Any:
     """Returns the edges of windows of about this length, in ns since the run's start, from the first invocation to the
     last return. A window begins with each fault, so that none mixes the time before a fault with the time after it;
-    only faults within half a window of another edge share one."""
+    only faults within half a window of another edge share one.
+
+    Each of the `outages` gets windows of its own. The operations that waited are all answered at an outage's end, so a
+    window that held both the outage and its end would have the usual rate.
+    """
     if run.ops.empty:
         return np.zeros(1, dtype="int64")
     step_ns, last = pd.Timedelta(window).value, int(end_of(run.ops).max())
-    fixed_edges = [int(run.ops["t_invoke"].min())]
+    fixed_edges = _edges_of_outages(run, outages, int(run.ops["t_invoke"].min()), last, step_ns // 4)
     for start in run.faults["t_start"]:
-        if fixed_edges[-1] + step_ns // 2 <= start <= last - step_ns // 2:
-            fixed_edges.append(start)
+        at = bisect(fixed_edges, start)
+        if 0 < at < len(fixed_edges) and fixed_edges[at - 1] + step_ns // 2 <= start <= fixed_edges[at] - step_ns // 2:
+            fixed_edges.insert(at, start)
     # Divide the time between two fixed edges into equal windows.
     edges = fixed_edges[:1]
-    for begin, end in pairwise([*fixed_edges, last]):
+    for begin, end in pairwise(fixed_edges):
         count = max(1, round((end - begin) / step_ns))
         edges += [begin + (end - begin) * (number + 1) // count for number in range(count)]
     return np.array(edges)
+
+
+def _edges_of_outages(run: Run, outages: Sequence[Outage], first: int, last: int, between_ns: int) -> list[int]:
+    """Returns `first`, the edges of each outage, and `last`. Shortens an outage to keep `between_ns` beside it, because
+    a few answers in a tiny window would be an enormous rate."""
+    times = np.sort(np.append(end_of(run.ops)[is_answered(run.ops)], run.faults["t_start"]))
+    edges = [first]
+    for begin, end in outages:
+        # Reads and writes stop and resume a moment apart, and the fault follows the last answer. Leave that out.
+        inside = times[np.searchsorted(times, begin) : np.searchsorted(times, end)]
+        margin_ns = (end - begin) // 10
+        since = max([begin, *inside[inside < begin + margin_ns][-1:], edges[-1] + between_ns])
+        until = min([end, *inside[inside > end - margin_ns][:1], last - between_ns]) - 1  # a window includes its end
+        if until - since >= min(between_ns, (end - begin) // 4):
+            edges += [int(since), int(until)]
+    return [*edges, last]
 
 
 def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import pytest
+from matplotlib.patches import StepPatch
 
 import raft_actors
 from raft_actors import analysis, kv
+from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.faults import Part
 from tests.support.analysis.runs import labels_of
 
@@ -112,3 +116,30 @@ class TestTheAftermathOfAFault:
             sim.faults.cut(1, 2)
             sim.sleep(2)
         assert "higher term" not in analysis.leader_gaps(sim.run)["reason"].iloc[-1]
+
+
+class TestOutagesShow:
+    def test_the_throughput_is_zero_for_as_long_as_each_outage(self) -> None:
+        with loaded() as sim:
+            for _ in range(4):
+                sim.faults.kill("leader")
+                sim.sleep(3)
+        rates, edges_s, _ = analysis.plot_rate(sim.run).findobj(StepPatch)[0].get_data()
+        gaps_ms = analysis.unavailability(sim.run)["gap_ms"].tolist()
+        assert list(1000 * np.diff(edges_s)[rates == 0]) == pytest.approx(gaps_ms, abs=10)
+        assert rates.max() < 150
+        assert any("had 4 outages" in fact.text for fact in was_anything_slow(sim.run))
+
+    def test_an_outage_of_less_than_a_second_is_slow(self, deposed: analysis.Run) -> None:
+        tone, text = was_anything_slow(deposed)[0]
+        assert tone == "open"
+        assert re.fullmatch(r"Yes. The store had an outage of \d+ ms at 6.\d s, after “isolate member 1”.", text)
+
+    def test_a_distant_clients_waits_are_no_outages(self) -> None:
+        with raft_actors.simulate() as sim:
+            store = sim.connect()
+            for ms, count in ((0, 50), (75, 15), (0, 50)):
+                sim.faults.delay((ms, ms))
+                for _ in range(count):
+                    store.put("k", 1)
+        assert was_anything_slow(sim.run)[0].tone == "good"
