@@ -225,7 +225,9 @@ def compare_command(one: Path, other: Path, output: str) -> None:
         for sentence in _warnings(run):
             echo(f"warning: {path}: {sentence}", err=True)
     if output == "table":
-        click.echo(_text(table, "The two runs have no kind of operation in common."))
+        click.echo(_text(table.drop(columns="outage"), "The two runs have no kind of operation in common."))
+        for outage in table["outage"].dropna().unique():
+            echo(f"Note that {outage}.")
     else:
         click.echo(_dump(output, {"differences": _plain_rows(table)}))
 

@@ -104,6 +104,7 @@ TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
     "slower": "bad",
     "cannot tell": "open",
     "too short": "open",
+    "outage": "open",
     "fewer failures": "good",
     "faster": "good",
 }
@@ -327,7 +328,7 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     findings += [Finding("open", f"Run {name}: {sentence}.") for name, run in runs.items() for sentence in run.gaps]
     parts = [
         *map(headline, findings),
-        table("Latency and failures", differences, RANKED_NOTE),
+        table("Latency and failures", differences.drop(columns="outage"), RANKED_NOTE),
         picture("The slowest operations", plot_tails(runs).figure),
         *(picture(f"What happened: {name}", overview(run)) for name, run in runs.items()),
     ]
@@ -343,7 +344,8 @@ def _differences(differences: pd.DataFrame) -> Iterator[Finding]:
             yield Finding(TONES[verdict], f"{row['op']}: {verdict}. The share that failed went {change}.")
     for row in differences.to_dict("records"):
         if (verdict := row["verdict"]) not in ("no change", "more failures"):
-            yield Finding(TONES[verdict], f"{row['op']}: {verdict}. {_change_of_latency(row)}")
+            outage = "" if pd.isna(row["outage"]) else f" Note that {row['outage']}."
+            yield Finding(TONES[verdict], f"{row['op']}: {verdict}. {_change_of_latency(row)}{outage}")
 
 
 def _change_of_latency(row: Mapping[Any, Any]) -> str:

@@ -14,6 +14,9 @@ enough for all rows of a table together (Bonferroni): two runs of the same setup
 
 An interval that contains 1 does not show that the runs are alike: 0.5 to 60 contains 1 too. So "no change" needs an
 interval within `TOLERANCE`, and a wider interval means "cannot tell".
+
+One outage is in one block, so it makes the interval of a tail very wide. Longer runs would only dilute the outage, so
+the verdict names it instead.
 """
 
 from __future__ import annotations
@@ -25,12 +28,15 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.run import Run
+from raft_actors.analysis.run import Run, with_cache
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
-from raft_actors.analysis.stats.ranks import is_enough
+from raft_actors.analysis.stats.gaps import Gaps, Outage, end_of, gaps_of_run
+from raft_actors.analysis.stats.outages import OPS_COLUMNS, describe_outages
+from raft_actors.analysis.stats.ranks import is_enough, rank
 from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.checks import SHARE, checked, each
 from raft_actors.errors import ConfigError
+from raft_actors.recording.schema import WRITE_OPS
 
 DRAWS: Final = 400
 ERRORS: Final = 0.05
@@ -67,6 +73,10 @@ def compare(
     - "no change": the interval contains 1, and stays within a factor of 1.25, or of 2 for quantiles above 0.9.
     - "cannot tell": the interval contains 1 and is wider, or reaches into the failures. Record longer runs.
     - "too short": a run has fewer than five seconds with such operations, or too few operations for this quantile.
+    - "outage": replaces the last two if outages have raised the quantile in one run only, beyond the other run's.
+
+    outage: describes the outages that have raised the quantile by more than the factor of "no change", as in "run other
+    had an outage of 685 ms at 6.1 s, after “kill member 0”"; else null. The fault is named only for a whole run.
 
     one_failed_share, other_failed_share: the fractions of the operations that got no answer. failure_verdict compares
     them: "more failures", "fewer failures", "no change" (within a factor of 1.25, or none at all), or "cannot tell".
@@ -81,6 +91,7 @@ def compare(
         ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`. Or a failure has
             no value in that column.
     """
+    one, other = (with_cache(each) if isinstance(each, Run) else each for each in (one, other))
     ones, others = _samples(one, by), _samples(other, by)
     pairs = {name: (ones[name], others[name]) for name in sorted(ones.keys() & others.keys(), key=str)}
     # All tests of the table share the significance level equally.
@@ -92,8 +103,18 @@ def compare(
         failure_verdict = _compare_failures(first, second, critical_value)
         for share in quantiles:
             latency = _compare_quantile(first, second, share, critical_value, failure_verdict)
-            rows.append((name, share, *latency, first.failed_share, second.failed_share, failure_verdict))
-    return pd.DataFrame(rows, columns=[by, *COLUMNS, *FAILURE_COLUMNS])
+            outage = "; ".join(
+                f"run {label} had {describe_outages(sample.outages, source if isinstance(source, Run) else None)}"
+                for label, sample, source in (("one", first, one), ("other", second, other))
+                if sample.is_raised_by_outages(share)
+            )
+            failures = first.failed_share, second.failed_share, failure_verdict
+            rows.append((name, share, *latency, *failures, outage or None))
+    return pd.DataFrame(rows, columns=[by, *COLUMNS, *FAILURE_COLUMNS, "outage"]).astype({"outage": "string"})
+
+
+def _tolerance(share: float) -> float:
+    return TAIL_TOLERANCE if share > TAIL else TOLERANCE
 
 
 def _compare_quantile(
@@ -106,13 +127,15 @@ def _compare_quantile(
     # The errors are those of logarithms, so the margin is a factor.
     margin = float(np.exp(critical_value * math.hypot(one.error(share, seed=0), other.error(share, seed=1))))
     low, high = ratio / margin, ratio * margin
-    tolerance = TAIL_TOLERANCE if share > TAIL else TOLERANCE
+    tolerance = _tolerance(share)
     if low > 1 or (one_ranked < other_ranked == math.inf and failure_verdict == "more failures"):
         verdict = "slower"
     elif failure_verdict == "more failures":
         verdict = failure_verdict
     elif high < 1 or (other_ranked < one_ranked == math.inf and failure_verdict == "fewer failures"):
         verdict = "faster"
+    elif _differ_by_outages(one, other, share):
+        verdict = "outage"
     elif not (one.has_enough(share) and other.has_enough(share)):
         verdict = "too short"
     elif low >= 1 / tolerance and high <= tolerance:
@@ -120,6 +143,12 @@ def _compare_quantile(
     else:
         verdict = "cannot tell"
     return one_ms, other_ms, ratio, low, high, verdict
+
+
+def _differ_by_outages(one: _Sample, other: _Sample, share: float) -> bool:
+    faster, slower = sorted((one, other), key=lambda each: each.quantile(share))
+    is_far_apart = slower.quantile(share) > _tolerance(share) * faster.quantile(share)
+    return is_far_apart and slower.is_raised_by_outages(share) and not faster.is_raised_by_outages(share)
 
 
 def _compare_failures(one: _Sample, other: _Sample, critical_value: float) -> str:
@@ -152,15 +181,38 @@ def _samples(run: Run | pd.DataFrame, by: str) -> dict[Any, _Sample]:
             f"{count:,} operations failed and have no {by!r}, so the comparison would leave them out: compare by='op', "
             f"or pass `run.ops.dropna(subset={by!r})`"
         )
-    return {name: _Sample(rows) for name, rows in ranked.dropna().groupby(by, observed=True)}
+    outages = _outages(run)
+    ranked["met_outage"] = _first_met(ops, outages) if outages else -1
+    return {name: _Sample(rows, outages) for name, rows in ranked.dropna().groupby(by, observed=True)}
+
+
+def _outages(source: Run | pd.DataFrame) -> list[Outage]:
+    """Operations show their outages only if they have the columns for that, and are those of a single run."""
+    ops = source.ops if isinstance(source, Run) else source
+    if ops.empty or not {*OPS_COLUMNS} <= {*ops} or ("run" in ops and ops["run"].nunique() > 1):
+        return []
+    gaps = gaps_of_run(source) if isinstance(source, Run) else Gaps(ops, WRITE_OPS, int(end_of(ops).max()), 0)
+    return gaps.outages
+
+
+def _first_met(ops: pd.DataFrame, outages: Sequence[Outage]) -> Any:
+    """Returns the position of the first outage during which each operation was due or in flight; -1 for none."""
+    begins, ends = np.array(outages).T
+    ended = end_of(ops).to_numpy()
+    next_to_end = np.searchsorted(ends, ended - 1e6 * ops["latency_ms"].fillna(0).to_numpy(), side="right")
+    return np.where(next_to_end < np.searchsorted(begins, ended), next_to_end, -1)
 
 
 class _Sample:
     """The sorted latencies of the selected operations of one run: the input of the block bootstrap."""
 
-    def __init__(self, ops: pd.DataFrame) -> None:
+    def __init__(self, ops: pd.DataFrame, outages: Sequence[Outage]) -> None:
         ordered = ops.sort_values("latency_ms")
         self._latencies: Any = ordered["latency_ms"].to_numpy(dtype="float64")
+        met = ordered["met_outage"].to_numpy()
+        self.outages = [outages[position] for position in np.unique(met[met >= 0])]
+        """The outages that these operations have met."""
+        self._outside_outages: Any = self._latencies[met < 0]
         seconds, second_of = np.unique(ordered["t_invoke"].to_numpy() // 10**9, return_inverse=True)
         self._is_short = len(seconds) < BLOCKS
         block_of = second_of * BLOCKS // len(seconds)
@@ -182,6 +234,12 @@ class _Sample:
         if not is_enough(len(self._latencies), share):
             return math.nan
         return float(self._quantile_of_draws(np.ones((1, BLOCKS), dtype="int64"), share)[0])
+
+    def is_raised_by_outages(self, share: float) -> bool:
+        """Whether the quantile exceeds, by more than the tolerance, that of the operations that met no outage."""
+        others = self._outside_outages
+        usual_ms = others[int(rank(len(others), share))] if len(others) else 0
+        return bool(self.outages and self.quantile(share) > _tolerance(share) * usual_ms)
 
     def error(self, share: float, seed: int) -> float:
         """Returns the standard error of the quantile's logarithm; NaN with too little data, or near the failures."""

@@ -6,14 +6,17 @@ import asyncio
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 from matplotlib.patches import StepPatch
 
 import raft_actors
 from raft_actors import analysis, kv
+from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.faults import Part
 from tests.support.analysis.runs import labels_of
@@ -143,3 +146,20 @@ class TestOutagesShow:
                 for _ in range(count):
                     store.put("k", 1)
         assert was_anything_slow(sim.run)[0].tone == "good"
+
+    def test_a_comparison_names_the_outage_that_has_raised_the_tail(self, tmp_path: Path) -> None:
+        with loaded(record_dir=str(tmp_path)) as calm:
+            calm.sleep(4)
+        with loaded(record_dir=str(tmp_path)) as killed:
+            killed.sleep(4)
+            killed.faults.kill("leader")
+        one, other = calm.run, killed.run
+        table = analysis.compare(one, other)
+        assert (table["verdict"].iloc[1], table["outage"].isna().tolist()) == ("outage", [True, False])
+        named = table["outage"].iloc[1]
+        assert re.fullmatch(r"run other had an outage of [\d.]+ m?s at 5.\d s, after “kill member 0”", named)
+        assert analysis.compare(other.ops, one.ops)["outage"].iloc[1].startswith("run one had an outage")
+        assert analysis.compare(other, other)["verdict"].iloc[1] == "cannot tell"
+        assert named in CliRunner().invoke(raft_analysis, ["compare", str(one.path), str(other.path)]).stdout
+        analysis.write_comparison(one, other, tmp_path / "page.html")
+        assert named in (tmp_path / "page.html").read_text()
