@@ -127,10 +127,12 @@ def sync_ancestors(files: Files, path: str) -> None:
     """Syncs the ancestors, whichever start created them: a name is durable only once its parent is synced."""
     while path != os.path.dirname(path):
         path = os.path.dirname(path)
-        if files.lstat(path).uid != files.user():
+        is_ours = files.lstat(path).uid == files.user()
+        if is_ours or os.access(path, os.R_OK | os.W_OK):  # another user's home may hold a folder that we made
+            with closed_after(files, files.open_directory(path)) as parent:
+                files.sync(parent)
+        if not is_ours:
             return  # not made by us, so it was there before
-        with closed_after(files, files.open_directory(path)) as parent:
-            files.sync(parent)
 
 
 # -- owners and modes ---------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from raft_actors.simulation.simulation import simulate
 from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
-from raft_actors.storage.protection import foreign_part
+from raft_actors.storage.protection import foreign_part, sync_ancestors
 from raft_actors.storage.restoring import RestoreTarget, remove_unfinished
 from raft_actors.storage.wal import FileStorage
 from tests.support.other_user import NOBODY, as_other_user, needs_other_user, shared_folder
@@ -151,6 +151,18 @@ def test_the_owner_of_our_home_is_trusted(shared: Path, use: str, monkeypatch: p
 @pytest.mark.parametrize("use", sorted(USES.keys() - {"run"}))
 def test_another_users_volume_takes_no_data(volume: Path, use: str) -> None:
     assert_rejected(use, volume / "data", unchanged=volume)
+
+
+def test_a_folder_in_another_users_home_gets_a_durable_name(volume: Path) -> None:
+    synced = []
+
+    class Watched(Files):
+        def sync(self, descriptor: int) -> None:
+            synced.append(os.fstat(descriptor).st_ino)
+
+    (volume / "data").mkdir()
+    sync_ancestors(Watched(), str(volume / "data"))
+    assert synced == [volume.stat().st_ino]
 
 
 def test_another_users_volume_takes_runs_with_one_warning(volume: Path, caplog: pytest.LogCaptureFixture) -> None:
