@@ -11,7 +11,7 @@ durable. The disk later calls `written`, and the outbox releases the reply.
 Each added duty has a helper class in a file of its own. The engine passes events to these helpers, and polls them in
 `tick`. The helper `feed` (feed.py) delivers the entries; `feed.epoch` is None while no application is attached.
 
-In production the threads of runtime.py call the engine, one at a time. The simulator calls the same class directly.
+In production the daemon "engine" calls this class. The simulator calls it directly.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ HOLD_OFF_TIMEOUTS = 3
 
 
 class PeerEngine:
-    """A running peer, driven by the engine thread: whichever thread holds the engine's mutex."""
+    """A running peer, which only the engine thread may change."""
 
     def __init__(
         self,

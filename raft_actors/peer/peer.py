@@ -376,7 +376,7 @@ class Peer:
     def _fail(self, why: str, cause: BaseException | None) -> None:
         """Fail this member. Any thread may call this, even a dying daemon, so a new thread does the shutdown."""
         with self._lock:
-            if why not in self._failures:  # a daemon and a thread that did its work may report the same failure
+            if why not in self._failures:  # the engine may report a failure again before it stops
                 self._failures.append(why)
             if self._status.state in (PeerState.FAILED, PeerState.KILLED):
                 return

@@ -30,15 +30,13 @@ class SliceServer:
         clock: Clock,
         *,
         queue_job: Submit,
-        run_job: Submit,
         failed: Callable[[str, StorageFailed], object],
     ) -> None:
-        """`queue_job` runs a job on the engine later, and `run_job` at once if it can. `failed` ends the process."""
+        """`queue_job` runs a job on the engine thread. `failed` ends the process."""
         self._storage = storage
         self._cluster_id = genesis.cluster_id
         self._bytes_max = config.snapshot_slice_bytes_max
         self._queue_job = queue_job
-        self._run_job = run_job
         self._failed = failed
         self.reader = SnapshotSliceReader(self._open, clock.now_ms)
 
@@ -55,7 +53,7 @@ class SliceServer:
         try:
             return self.reader.read(request, max(1, min(request.bytes_max, bytes_max)))
         except (StorageError, OSError) as damage:
-            self._run_job(partial(self._renew_or_fail, request, str(damage)))
+            self._queue_job(partial(self._renew_or_fail, request, str(damage)))
             return None
 
     def _open(self, index: LogIndex) -> SnapshotSource:

@@ -239,7 +239,7 @@ class PeerStatus:
 def status_of_running(runtime: Runtime) -> RunningRow:
     """Returns the fields that `kv.status` adds for a running peer.
 
-    They are read without the engine's mutex: each value is correct, but they may be from slightly different moments.
+    They are read outside the engine thread: each value is correct, but they may be from slightly different moments.
     """
     return {**status_of_engine(runtime.engine), **runtime.gauges()}
 

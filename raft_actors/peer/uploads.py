@@ -2,7 +2,7 @@
 
 The upload thread (upload_daemon.py) calls `Uploads.step` in a loop. Each step asks archiving.py what to upload (an
 *order*), runs the uploader, and reports the progress back. `CommittedLog` lets the uploader read the log. Both touch
-the Raft state only on the *engine thread*, which holds the peer's mutex.
+the Raft state only on the engine thread.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raft_actors.peer")
 
 SEGMENT_ENTRIES_MAX: Final = 16_384
-"""The maximum number of entries in a segment, so that reading them holds the peer's mutex for well under 1 ms."""
+"""The maximum number of entries in a segment, so that reading them takes the engine thread well under 1 ms."""
 
 
 class OnEngineThread(Protocol):

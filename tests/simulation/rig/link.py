@@ -18,8 +18,6 @@ RESTORE_BYTES = 100
 class DirectLink:
     """Implements `ApplicationLink` for one peer process. A message goes to the application that runs at its turn."""
 
-    has_space = True
-
     def __init__(self, peer: AdministeredPeer) -> None:
         self.waiting: list[tuple[ApplyCall, ApplyDone] | LeadershipLost | AskSlice] = []
         self.leadership_lost = self.ask_slice = self.waiting.append

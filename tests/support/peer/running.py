@@ -103,8 +103,6 @@ class Application:
         self.closed = False
         self._slicer: StateSlicer | None = None
 
-    has_space = True
-
     def attached(self, answer: application_messages.Attached | application_messages.Restore) -> None:
         if isinstance(answer, application_messages.Restore):
             self.restores.put(answer)

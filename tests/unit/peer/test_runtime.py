@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import pytest
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
-from raft_actors.core.events import ElectionTimedOut
-from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.core.events import ElectionTimedOut, PeerStarted, RequestReceived
+from raft_actors.core.messages import Envelope, RequestVote
+from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId, RequestId, Term, WriteClass
+from raft_actors.peer import engine as engine_module
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Done
 from raft_actors.peer.membership import Membership
@@ -24,8 +28,9 @@ from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import ClusterId, HashPoint, ReadAt, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.peer_messages import encode_envelope
 from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
-from raft_actors.simulation.member.memory_storage import MemoryDisk
+from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
 from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.peer.running import DAEMONS, LONG_S, QUICK, Application, InProcess, Peer, runtime_of, wait_for
 from tests.unit.peer.node import QUIET, Unreachable, genesis
@@ -75,6 +80,46 @@ def test_three_peers_elect_commit_apply_and_read_timing_sensitive(peers: dict[Me
         read = leader_of(peers).runtime.read(1000)
     assert read.index >= answer.index
     assert not any(peer.failures for peer in peers.values())
+
+
+def test_each_duty_runs_only_in_its_own_daemon_timing_sensitive(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From the start of three peers, through an election, lone writes and reads, to their stop."""
+    threads: defaultdict[str, set[str]] = defaultdict(set)
+
+    def watch(owner: object, name: str, duty_of: Callable[..., str]) -> None:
+        original = getattr(owner, name)
+
+        def watched(*arguments: Any) -> Any:
+            threads[duty_of(*arguments)].add(threading.current_thread().name)
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, name, watched)
+
+    watch(engine_module, "step", lambda _, event: "construction" if isinstance(event, PeerStarted) else "step")
+    watch(InProcess, "call", lambda _, to, method, *rest: "append" if method == "append_entries" else "other call")
+    watch(MemoryStorage, "write", lambda *_: "sync")
+    watch(MemoryStorage, "mark_synced", lambda *_: "sync")
+    watch(Application, "apply", lambda *_: "delivery")
+    watch(Application, "read_answered", lambda *_: "read answer")
+    peers: dict[MemberId, Peer] = request.getfixturevalue("peers")
+    for number in range(20):
+        leader, entry = leader_of(peers), join_batches([raw_batch([b"from the server"])])
+        leader.runtime.application_proposes(entry, leader.application, 2 * number, WriteClass.ORDINARY)
+        leader.runtime.application_reads(application_messages.Read(), leader.application, 2 * number + 1)
+        propose(peers, b"%d" % number)
+    wait_for(lambda: all(b"19" in peer.application.journal.commands for peer in peers.values()))
+    assert [peer.runtime.stop(LONG_S) for peer in peers.values()] == [[], [], []]
+    assert threads == {
+        "construction": {threading.current_thread().name},
+        "step": {"engine"},
+        "append": {"sync log entries"},
+        "other call": {"sync log entries"},
+        "sync": {"disk"},
+        "delivery": {"apply command"},
+        "read answer": {"apply command"},
+    }
 
 
 def test_a_stopped_leader_is_replaced_and_leaves_no_thread_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
@@ -191,6 +236,98 @@ def test_the_read_watcher_does_not_miss_a_stop_just_before_it_sleeps() -> None:
     daemon.start()
     daemon.join(2.0)
     assert not daemon.is_alive()
+
+
+class Voter:
+    """A running follower that hears only from the test. Granting a vote costs it one write."""
+
+    def __init__(self, rpc_deadline_ms: int = int(2 * LONG_S * 1000)) -> None:
+        self.disk = MemoryDisk(directory_id=directory_id(1))
+        config = replace(QUIET, rpc_deadline_ms=rpc_deadline_ms)
+        self.runtime, self.failures = runtime_of(1, genesis(1, 2, 3), self.disk, Unreachable(), config)
+        self.is_blocked, self.may_continue = threading.Event(), threading.Event()
+        self.runtime.start()
+
+    def block(self, *_: object) -> None:
+        self.is_blocked.set()
+        assert self.may_continue.wait(LONG_S)
+
+    def request(self) -> Envelope:
+        return Envelope(
+            cluster_id=genesis(1, 2, 3).cluster_id,
+            sender=MemberId(2),
+            incarnation=Incarnation(directory_id=directory_id(2), start_count=1),
+            to=MemberId(1),
+            message=RequestVote(term=Term(1), last_entry=EntryId(Term(0), LogIndex(0))),
+        )
+
+    def begin_slow_vote(self) -> None:
+        """Returns once the engine is in a job that will vote when `may_continue` is set."""
+
+        def vote(engine: PeerEngine) -> None:
+            self.block()
+            engine.handle(RequestReceived(now_ms=engine.now_ms(), request_id=RequestId(0), envelope=self.request()))
+
+        self.runtime.run(vote)
+        assert self.is_blocked.wait(LONG_S)
+
+    @property
+    def has_written(self) -> bool:
+        return self.runtime.gauges()["log_syncs"] > 0
+
+
+class TestStopping:
+    def test_the_job_in_progress_gets_its_write_and_no_later_job_runs(self) -> None:
+        voter, later = Voter(), list[PeerEngine]()
+        voter.begin_slow_vote()
+        voter.runtime.run(later.append)
+        with ThreadPoolExecutor(1) as pool:
+            stopping = pool.submit(voter.runtime.stop, LONG_S)
+            wait_for(lambda: "snapshot" not in {thread.name for thread in threading.enumerate()})
+            voter.may_continue.set()
+            assert stopping.result(LONG_S) == []
+        assert (voter.has_written, later) == (True, [])
+
+    def test_a_hung_job_is_reported_and_writes_nothing_after_the_stop(self) -> None:
+        voter = Voter()
+        voter.begin_slow_vote()
+        assert str(voter.runtime.stop(0.1)[0]).startswith("engine: did not end")
+        for writer in voter.runtime.writers:  # the storage may be closed after this
+            writer.wait()
+        voter.may_continue.set()
+        assert voter.runtime.stop(LONG_S) == []
+        assert (voter.runtime.engine.state.current_term, voter.has_written) == (1, False)
+
+    def test_a_failing_job_is_reported_once_and_no_later_job_runs_or_is_kept(self) -> None:
+        voter, later = Voter(), list[PeerEngine]()
+
+        def broken(engine: PeerEngine) -> None:
+            voter.runtime.run(later.append)
+            raise ValueError("two leaders in a term")
+
+        voter.runtime.run(broken)
+        wait_for(lambda: voter.failures)
+        voter.runtime.run(later.append)
+        assert len(voter.runtime._queues.inbox) == 0
+        raised = [str(failure) for failure in voter.runtime.stop(LONG_S)]
+        assert raised == voter.failures == ["engine: ValueError: two leaders in a term"]
+        assert later == []
+
+    @pytest.mark.parametrize("ended_by", ["deadline", "stop"])
+    def test_a_request_whose_write_hangs_ends_without_a_reply(
+        self, ended_by: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        voter = Voter(rpc_deadline_ms=200) if ended_by == "deadline" else Voter()
+        monkeypatch.setattr(MemoryStorage, "write", voter.block)
+        with ThreadPoolExecutor(1) as pool:
+            reply = pool.submit(voter.runtime.receive, encode_envelope(voter.request()))
+            assert voter.is_blocked.wait(LONG_S)
+            assert voter.runtime.query(lambda engine: engine.state.current_term, int(LONG_S * 1000)) == 1
+            if ended_by == "stop":
+                assert str(voter.runtime.stop(0.1)[-1]).startswith("disk: did not end")
+            assert reply.result(LONG_S / 2) is None
+        voter.may_continue.set()
+        assert voter.runtime.stop(LONG_S) == []
 
 
 def propose(peers: dict[MemberId, Peer], *commands: bytes) -> Started:
