@@ -2,8 +2,8 @@
 
 replication.py asks before a leader appends a proposal, and following.py before a follower accepts entries. Raft lets
 both reject at any time, so a wrong report costs a rejection or a delay, never an entry. Each member measures its own
-free space (raft_actors/peer/capacity.py), and followers report theirs in their replies; None means plenty. The limit
-depends on the entry's `WriteClass`: deletes and lease renewals may fill a disk further than ordinary writes.
+free space (raft_actors/peer/disk/capacity.py), and followers report theirs in their replies; None means plenty. The
+limit depends on the entry's `WriteClass`: deletes and lease renewals may fill a disk further than ordinary writes.
 docs/internals/adr/0030-the-way-out-of-a-full-disk.md shows why deletes can always free a full disk.
 """
 

@@ -22,11 +22,11 @@ while its holder cannot renew it, and a dead holder's lease that never expires i
   before it reads the clock, and nothing else shows that time was lost.
 - *Time advances until `election_timeout_ms_min` after a majority last answered*, then stops until a majority answers
   again. That wait is never counted. (A leader that no majority answers for `check_quorum_ms` steps down.)
-- *Time advances until `SERVED_MS` after the leader's server last showed that it takes commands* (peer/feed.py), for a
-  renewal reaches the log only through that server. A server shows nothing while it is stopped, dead, detached,
-  restoring, replaying the log, busy with one entry, or waiting for entries that hung disks do not commit. A new leader
-  counts nothing until a heartbeat reports that its server takes commands, so elections among members without servers
-  add no time. This wait is never counted either.
+- *Time advances until `SERVED_MS` after the leader's server last showed that it takes commands*
+  (peer/delivery/feed.py), for a renewal reaches the log only through that server. A server shows nothing while it is
+  stopped, dead, detached, restoring, replaying the log, busy with one entry, or waiting for entries that hung disks do
+  not commit. A new leader counts nothing until a heartbeat reports that its server takes commands, so elections among
+  members without servers add no time. This wait is never counted either.
 - *Time stands still while no majority has free space for a delete* (free_space.py): renewals are the next to be
   rejected.
 

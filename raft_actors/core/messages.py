@@ -5,8 +5,8 @@ dissertation (§9.6, §3.10). An `Envelope` adds sender and addressee. raft_acto
 
 "Servers retry RPCs if they do not receive a response in a timely manner" (Raft §5.1). A failed request is retried with
 the next heartbeat, if the sender still needs it. A call in flight is not retried: Ray may hold it and run it later, and
-a duplicate would take another slot of the call window (raft_actors/peer/window.py). Only heartbeats are sent regardless
-of earlier calls.
+a duplicate would take another slot of the call window (raft_actors/peer/replication/window.py). Only heartbeats are
+sent regardless of earlier calls.
 """
 
 from __future__ import annotations

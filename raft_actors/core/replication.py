@@ -7,7 +7,8 @@ Pacing. The leader probes a member until a guess is confirmed (one append in fli
 `next_index` running ahead). After a lost append it probes from the known match with the next heartbeat, so an
 unreachable member costs one message per heartbeat. A rejection says where to resume, and the leader resends at once. A
 member that lacks entries from before the log's base is offered the newest snapshot instead, with each heartbeat, until
-it reaches the base. The transport separately limits the number of open Ray calls (raft_actors/peer/window.py).
+it reaches the base. The transport separately limits the number of open Ray calls
+(raft_actors/peer/replication/window.py).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import Final
 from raft_actors.client.operation import OperationKind
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.model.rules import ROLES, Node, Rule, member_of_node
-from raft_actors.peer.effect_runner import METHODS as RPCS
+from raft_actors.peer.environment import METHODS as RPCS
 
 METHODS: Final = frozenset(
     {

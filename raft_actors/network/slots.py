@@ -1,6 +1,6 @@
 """Limits the number of unanswered Ray calls to one actor. Each call holds a *slot* until it ends.
 
-Raft peers (peer/window.py) and clients (client/pending_operations.py) ask `is_free` before they send.
+Raft peers (peer/replication/window.py) and clients (client/pending_operations.py) ask `is_free` before they send.
 
 Ray keeps a call to a stopped or unreachable process and runs it later; `ray.get(timeout=)` does not take it back. So
 the end of a call frees its slot, and its deadline does not: otherwise a process that is stopped for a minute collects a

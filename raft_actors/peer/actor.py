@@ -33,7 +33,7 @@ from raft_actors.network.actors import detached
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
-from raft_actors.peer.application_listener import ApplicationListener
+from raft_actors.peer.delivery.listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.event_journal import PeerEvent
@@ -305,7 +305,7 @@ def peer_actor_options(name: str) -> dict[str, Any]:
         **detached(name, max_restarts=-1),  # Ray restarts it wherever its pin allows
         "max_concurrency": 3,  # for methods that are in no group
         # Calls to a stopped peer must not exhaust its keeper's memory. Ray (2.60) does not limit handles looked up by
-        # name, so those callers count their own calls (window.py).
+        # name, so those callers count their own calls (replication/window.py).
         "max_pending_calls": PENDING_CALLS_MAX,
         "enable_task_events": False,  # task events cost time per Raft message, and are never read
     }

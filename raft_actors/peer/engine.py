@@ -9,7 +9,8 @@ queues the write, and puts the reply into the *outbox*, which holds each message
 durable. The disk later calls `written`, and the outbox releases the reply.
 
 Each added duty has a helper class in a file of its own. The engine passes events to these helpers, and polls them in
-`tick`. The helper `feed` (feed.py) delivers the entries; `feed.epoch` is None while no application is attached.
+`tick`. The helper `feed` (delivery/feed.py) delivers the entries; `feed.epoch` is None while no application is
+attached.
 
 In production the daemon "engine" calls this class. The simulator calls it directly.
 """
@@ -30,18 +31,19 @@ from raft_actors.core.outbox import Outbox, Outgoing
 from raft_actors.core.state import State
 from raft_actors.core.step import step
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
-from raft_actors.peer.archiving import ArchiveControl
-from raft_actors.peer.capacity import Capacity
+from raft_actors.peer.archiving.control import ArchiveControl
+from raft_actors.peer.delivery.feed import ApplicationFeed
+from raft_actors.peer.delivery.state_hash import HashReport, HashWatch
+from raft_actors.peer.disk.capacity import Capacity
+from raft_actors.peer.disk.shrinking import ShrinkPolicy
 from raft_actors.peer.environment import Ports
-from raft_actors.peer.feed import ApplicationFeed
-from raft_actors.peer.leadership import INTERNAL_REQUEST_ID, ElectionTimer, LeaderHealth, Successor
 from raft_actors.peer.membership import Invitations, standing_in
 from raft_actors.peer.replays import ClosedLog, ReplayGuard, opened_log
-from raft_actors.peer.shrinking import ShrinkPolicy
-from raft_actors.peer.snapshot_files import FileOrderResult
-from raft_actors.peer.snapshots import NotSaved, SnapshotManager
-from raft_actors.peer.state_hash import HashReport, HashWatch
-from raft_actors.peer.window import CallWindow, Incarnations, kind_of, size_of
+from raft_actors.peer.replication.leadership import INTERNAL_REQUEST_ID, ElectionTimer, LeaderHealth, Successor
+from raft_actors.peer.replication.window import CallWindow, Incarnations, kind_of, size_of
+from raft_actors.peer.snapshots import NotSaved
+from raft_actors.peer.snapshots.files import FileOrderResult
+from raft_actors.peer.snapshots.manager import SnapshotManager
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
 from raft_actors.storage.interface import DiskUsage

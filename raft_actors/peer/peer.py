@@ -50,13 +50,14 @@ from raft_actors.errors import (
 )
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
-from raft_actors.peer.disk import Writer, close_storage
+from raft_actors.peer.daemons.disk import Writer, close_storage
 from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.engine import CHECK_VARIABLE, PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions, Ports
 from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.membership import Membership, well_formed
 from raft_actors.peer.replays import OpenedLog, has_commands_after
+from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS
 from raft_actors.peer.runtime import Runtime
 from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.status import (
@@ -68,7 +69,6 @@ from raft_actors.peer.status import (
     not_running,
     status_of_running,
 )
-from raft_actors.peer.timers import ASK_TIMEOUT_MS
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.batches import as_bytes
 from raft_actors.protocol.entries import CodecError, decode_genesis
@@ -79,7 +79,7 @@ from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
 
 if TYPE_CHECKING:
-    from raft_actors.peer.upload_daemon import UploadDaemon
+    from raft_actors.peer.daemons.upload import UploadDaemon
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
 """First and longest wait between attempts to lock the directory: a zombie of a dead raylet holds it for seconds."""
@@ -290,7 +290,7 @@ class Peer:
         self._enter(PeerState.RUNNING)
         self.runtime.start()
         if archive is not None:
-            from raft_actors.peer.upload_daemon import UploadDaemon  # noqa: PLC0415 - it loads the code of the archive
+            from raft_actors.peer.daemons.upload import UploadDaemon  # noqa: PLC0415 - it loads the code of the archive
 
             archive = replace(archive, earlier_starts=self._earlier_starts)
             self._uploads = UploadDaemon(self.runtime, storage, archive, self._environment, was_pending=is_pending)

@@ -15,7 +15,8 @@ from raft_actors.core.entries import Command
 from raft_actors.core.log import Log
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId, Term
-from raft_actors.peer.snapshots import NotSaved, SaveAnswer, Saved, SnapshotManager
+from raft_actors.peer.snapshots import NotSaved, SaveAnswer, Saved
+from raft_actors.peer.snapshots.manager import SnapshotManager
 from raft_actors.protocol.application_messages import Stopped
 from raft_actors.protocol.batches import split_batches
 

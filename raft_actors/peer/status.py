@@ -20,8 +20,8 @@ from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId
 from raft_actors.failures import Failures
-from raft_actors.peer.archiving import ArchiveRow
-from raft_actors.peer.capacity import Capacity
+from raft_actors.peer.archiving.control import ArchiveRow
+from raft_actors.peer.disk.capacity import Capacity
 from raft_actors.peer.disk_faults import DiskFault, FaultKind
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import PeerOptions
@@ -128,7 +128,7 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     """While the peer opens its directory, this field alone is set: the bytes that the present attempt has read."""
     snapshot_error: str | None
     divergence: str | None
-    """Why this leader is in doubt (state_hash.py), and what to do."""
+    """Why this leader is in doubt (delivery/state_hash.py), and what to do."""
     pressure: str
     """A name of `Pressure`, in lower case."""
     warning: str | None

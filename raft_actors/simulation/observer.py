@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from raft_actors.core.effects import Record
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import LogIndex, MemberId, RequestId, RpcId
-from raft_actors.peer.snapshot_files import FileOrder, FileOrderResult
+from raft_actors.peer.snapshots.files import FileOrder, FileOrderResult
 from raft_actors.protocol.application_messages import ReadAnswer
 from raft_actors.recording.calls import CallEnded
 from raft_actors.storage.interface import Recovered

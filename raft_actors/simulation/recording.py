@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raft_actors.cluster.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RunError
-from raft_actors.peer.effect_runner import METHODS
+from raft_actors.peer.environment import METHODS
 from raft_actors.peer.status import PeerState, status_of_engine
 from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallEnded, CallRecords

@@ -47,7 +47,10 @@ PURE = (
     "raft_actors/faults/fault_log.py",
     "raft_actors/faults/lasting.py",
     "raft_actors/application/*",
-    *(f"raft_actors/peer/{name}.py" for name in ("attachment", "disk_schedule", "slice_server", "timers")),
+    *(
+        f"raft_actors/peer/{name}.py"
+        for name in ("delivery/attachment", "disk/schedule", "snapshots/slice_server", "replication/timers")
+    ),
     "kv/server/*",
     "kv/protocol/commands.py",
     "kv/protocol/leases.py",

@@ -3,7 +3,7 @@
 This is disaster recovery, like etcd's `--force-new-cluster`: writes that the chosen member lacks are lost.
 `plan_recovery` shows what each member holds and changes nothing. `carry_out` stops the group and rewrites the chosen
 member's data directory; its caller then starts the group. A group that still has a quorum is rejected, unless its
-members' results differ and no majority agrees (peer/state_hash.py).
+members' results differ and no majority agrees (peer/delivery/state_hash.py).
 """
 
 from __future__ import annotations

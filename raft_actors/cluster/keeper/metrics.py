@@ -28,7 +28,7 @@ from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.start_reports import StartReport, read_reports
 from raft_actors.core.configuration import majority
 from raft_actors.failures import Failures
-from raft_actors.peer.capacity import Pressure
+from raft_actors.peer.disk.capacity import Pressure
 from raft_actors.peer.status import PeerRow
 from raft_actors.process import BOUNDS_S
 

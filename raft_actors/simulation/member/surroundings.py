@@ -13,7 +13,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import CoreSettings, MemberId, RpcId
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.snapshot_files import FileOrder
+from raft_actors.peer.snapshots.files import FileOrder
 from raft_actors.protocol.codec import Codec
 from raft_actors.simulation.disks import DiskSyncs
 from raft_actors.simulation.durations import Durations, draw_us

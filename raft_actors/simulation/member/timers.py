@@ -1,11 +1,11 @@
-"""Waits for a peer's timers on the timeline, in place of the daemon threads of raft_actors/peer/runtime.py."""
+"""Waits for a peer's timers on the timeline, in place of the daemon threads of raft_actors/peer/daemons."""
 
 from __future__ import annotations
 
 from collections import deque
 
-from raft_actors.peer.disk_schedule import SWEEP_S
-from raft_actors.peer.timers import ASK_TIMEOUT_MS, PeerTimers, needs_heartbeats
+from raft_actors.peer.disk.schedule import SWEEP_S
+from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS, PeerTimers, needs_heartbeats
 from raft_actors.simulation.member.peer import PeerProcess
 from raft_actors.simulation.member.surroundings import TimedMember
 from raft_actors.simulation.timeline import TimelineAlarm

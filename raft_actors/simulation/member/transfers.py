@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from raft_actors.core.types import MemberId
-from raft_actors.peer.snapshots import SnapshotManager
+from raft_actors.peer.snapshots.manager import SnapshotManager
 from raft_actors.protocol.application_messages import AskSlice, SliceRejected, decode_slice, encode_slice
 from raft_actors.protocol.slices import SLICE_REQUEST, Slice, SliceRequest
 from raft_actors.simulation.member.surroundings import BaseMember, PeerCall

@@ -10,8 +10,9 @@ from collections import deque
 from collections.abc import Callable
 
 from raft_actors.core.effects import Compact, Persist, Record
-from raft_actors.peer.disk_schedule import DiskSchedule, in_groups
-from raft_actors.peer.snapshot_files import (
+from raft_actors.peer.daemons.queues import Job
+from raft_actors.peer.disk.schedule import DiskSchedule, in_groups
+from raft_actors.peer.snapshots.files import (
     FileOrder,
     FileOrderResult,
     FileStep,
@@ -19,7 +20,6 @@ from raft_actors.peer.snapshot_files import (
     SnapshotFileWriter,
     StoreSlice,
 )
-from raft_actors.peer.work_queues import Job
 from raft_actors.simulation.member.surroundings import BaseMember, TimedMember
 from raft_actors.simulation.observer import SnapshotStep
 from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess, TimelineAlarm

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from raft_actors.core.messages import Message
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Part, Rule
-from raft_actors.peer.effect_runner import METHODS
+from raft_actors.peer.environment import METHODS
 
 T = TypeVar("T")
 

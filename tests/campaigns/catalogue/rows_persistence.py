@@ -10,7 +10,7 @@ from typing import Final
 
 from raft_actors.core.messages import AppendEntries
 from raft_actors.faults.model.rules import Delay
-from raft_actors.peer.effect_runner import METHODS
+from raft_actors.peer.environment import METHODS
 from tests.campaigns.catalogue.churner import Churner
 from tests.campaigns.catalogue.lab import LEADER_S, Lab
 from tests.campaigns.catalogue.row import Row, rows

@@ -11,7 +11,7 @@ from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_sender import SnapshotSender
 from raft_actors.core.types import LogIndex
-from raft_actors.peer.feed import ApplyCall
+from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AskSlice, Attached, ClusterId, Epoch, Restore, SliceRejected
 from raft_actors.simulation.member.surroundings import BaseMember

@@ -11,7 +11,7 @@ from raft_actors.core.effects import Record
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, RpcId
-from raft_actors.peer.snapshot_files import FileOrder, FileOrderResult, FileStep, NameSnapshot, StoreSlice
+from raft_actors.peer.snapshots.files import FileOrder, FileOrderResult, FileStep, NameSnapshot, StoreSlice
 from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
 from raft_actors.simulation.observer import Observer, ProcessKind

@@ -14,8 +14,8 @@ from raft_actors.application.proposals import LEADERSHIP_LOST
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.entries import Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
-from raft_actors.peer.feed import PROBE_INTERVAL_MS
-from raft_actors.peer.leadership import FIRST_RANK_MS, NEXT_RANK_MS
+from raft_actors.peer.delivery.feed import PROBE_INTERVAL_MS
+from raft_actors.peer.replication.leadership import FIRST_RANK_MS, NEXT_RANK_MS
 from raft_actors.protocol.application_messages import NotLeader, ReadAt
 from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope

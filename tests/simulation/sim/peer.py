@@ -20,10 +20,10 @@ from raft_actors.core.events import (
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId
 from raft_actors.errors import StorageFailed
+from raft_actors.peer.daemons.queues import Job
+from raft_actors.peer.delivery.state_hash import HashReport
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots import SaveAnswer, Saved
-from raft_actors.peer.state_hash import HashReport
-from raft_actors.peer.work_queues import Job
 from raft_actors.protocol import application_messages
 from raft_actors.simulation.member.timed_peer import TimedPeer
 from raft_actors.storage.interface import Storage

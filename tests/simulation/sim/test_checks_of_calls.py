@@ -26,7 +26,7 @@ from raft_actors.core.messages import (
 from raft_actors.core.replication import URGENT_BYTES_MAX
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId, Term, WriteSeq
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
-from raft_actors.peer.window import CallKind, _OpenCall
+from raft_actors.peer.replication.window import CallKind, _OpenCall
 from raft_actors.protocol.peer_messages import decode_envelope
 from tests.simulation.group.checks import bounds, checks
 from tests.simulation.rig.network import Flight

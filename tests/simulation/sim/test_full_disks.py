@@ -16,8 +16,8 @@ from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.types import MemberId, Role
 from raft_actors.errors import DiskFull, OperationError
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
-from raft_actors.peer import disk_schedule
-from raft_actors.peer.capacity import Pressure
+from raft_actors.peer.disk import schedule as disk_schedule
+from raft_actors.peer.disk.capacity import Pressure
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.storage.reserve import RESERVE_BYTES_MAX, reserve_of

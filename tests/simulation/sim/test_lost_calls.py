@@ -16,7 +16,7 @@ import pytest
 from raft_actors.analysis.checker.history import Outcome
 from raft_actors.client.engine import ClientEngine
 from raft_actors.faults.model.rules import Part
-from raft_actors.peer.window import CallWindow
+from raft_actors.peer.replication.window import CallWindow
 from raft_actors.simulation.timeline import SECOND_US
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.options import CALM, RATE_ONE, draw

@@ -28,7 +28,7 @@ from raft_actors.faults.model.rules import Part
 from raft_actors.kv.config import Config
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.peer.snapshot_files import FileOrder, NameSnapshot
+from raft_actors.peer.snapshots.files import FileOrder, NameSnapshot
 from raft_actors.protocol.codec import Codec
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess

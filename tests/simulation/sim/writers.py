@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from raft_actors.core.effects import Persist
 from raft_actors.errors import StorageFailed
+from raft_actors.peer.daemons.queues import Job
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.snapshot_files import AbandonSnapshot, FileOrder
-from raft_actors.peer.work_queues import Job
+from raft_actors.peer.snapshots.files import AbandonSnapshot, FileOrder
 from raft_actors.simulation.member.writers import TimedLogWriter, TimedSnapshotWriter
 
 if TYPE_CHECKING:

@@ -17,11 +17,11 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
+from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import ApplyDone, Done, Fetched, SliceLost, Transport
 from raft_actors.peer.event_journal import EventJournal
-from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, ClusterId, Epoch

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.core.types import MemberId
-from raft_actors.peer.window import CallWindow
+from raft_actors.peer.replication.window import CallWindow
 
 
 def open_calls_to(window: CallWindow, to: MemberId) -> int:

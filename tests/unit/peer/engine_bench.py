@@ -14,12 +14,12 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.events import RequestReceived
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId
+from raft_actors.peer.delivery.feed import ApplyCall
+from raft_actors.peer.delivery.state_hash import HashReport
 from raft_actors.peer.effect_runner import _fetched
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Fetched
-from raft_actors.peer.feed import ApplyCall
-from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
-from raft_actors.peer.state_hash import HashReport
+from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
 from raft_actors.protocol.application_messages import (
     Attach,
     Attached,

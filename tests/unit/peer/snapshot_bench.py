@@ -10,7 +10,8 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, MemberId, WriteSeq
-from raft_actors.peer.snapshot_files import (
+from raft_actors.peer.snapshots import SaveAnswer
+from raft_actors.peer.snapshots.files import (
     AbandonSnapshot,
     FileOrder,
     FileOrderResult,
@@ -18,7 +19,7 @@ from raft_actors.peer.snapshot_files import (
     NameSnapshot,
     StoreSlice,
 )
-from raft_actors.peer.snapshots import SaveAnswer, SnapshotManager
+from raft_actors.peer.snapshots.manager import SnapshotManager
 from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, describe
 from tests.support.core.builders import Peer, append, directory, follower, log_of, snapshot

@@ -11,11 +11,12 @@ import pytest
 
 from raft_actors.core.types import DirectoryId
 from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
-from raft_actors.peer import disk_faults, snapshots
+from raft_actors.peer import disk_faults
 from raft_actors.peer import peer as peer_module
 from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
+from raft_actors.peer.snapshots import manager
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import encode_genesis
 from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest
@@ -34,7 +35,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_faults, "STUCK_S", 0.01)
     monkeypatch.setattr(peer_module, "IO_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(peer_module, "LOCK_RETRY_S", (0.001, 0.002))
-    monkeypatch.setattr(snapshots, "RETRY_MS", (1, 2))
+    monkeypatch.setattr(manager, "RETRY_MS", (1, 2))
 
 
 class BadFiles(Files):

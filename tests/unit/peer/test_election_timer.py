@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from raft_actors.peer.leadership import FIRST_RANK_MS, NEXT_RANK_MS, ElectionTimer
+from raft_actors.peer.replication.leadership import FIRST_RANK_MS, NEXT_RANK_MS, ElectionTimer
 
 LOW_MS, HIGH_MS = 600, 1200
 

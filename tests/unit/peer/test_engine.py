@@ -8,11 +8,11 @@ import pytest
 
 from raft_actors.core.entries import Command
 from raft_actors.core.types import EntryId, LogIndex
+from raft_actors.peer.delivery.state_hash import HashReport
+from raft_actors.peer.disk.log_size import IDLE_MS, LIMIT_BYTES_MIN, REPLAY_BYTES_MIN, REPLAY_COST
 from raft_actors.peer.environment import Fetched, SliceLost
-from raft_actors.peer.log_size import IDLE_MS, LIMIT_BYTES_MIN, REPLAY_BYTES_MIN, REPLAY_COST
-from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
 from raft_actors.peer.snapshots import NotSaved, Saved
-from raft_actors.peer.state_hash import HashReport
+from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
 from raft_actors.protocol.application_messages import (
     Attach,
     Attached,

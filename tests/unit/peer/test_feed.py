@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors.core.log import Log
 from raft_actors.core.types import LogIndex
-from raft_actors.peer.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
+from raft_actors.peer.delivery.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
 from raft_actors.protocol.application_messages import (
     Applied,
     Epoch,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from raft_actors.core.events import HelloReceived
 from raft_actors.core.types import DirectoryId, Incarnation, MemberId, RpcId
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.window import CallKind
+from raft_actors.peer.replication.window import CallKind
 from tests.simulation.rig.disks import directory_id
 from tests.simulation.rig.rig import Group
 from tests.support.peer.window import open_calls_to

@@ -7,9 +7,9 @@ import pytest
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.entries import Command
 from raft_actors.core.types import EntryId, LogIndex
-from raft_actors.peer.capacity import Pressure
-from raft_actors.peer.shrinking import PAUSE_MS, ShrinkPolicy
-from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
+from raft_actors.peer.disk.capacity import Pressure
+from raft_actors.peer.disk.shrinking import PAUSE_MS, ShrinkPolicy
+from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
 from raft_actors.protocol.slices import describe
 from raft_actors.storage.interface import DiskUsage
 from tests.support.core.builders import entry, follower, log_of, restored, snapshot

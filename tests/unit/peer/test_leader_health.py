@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.core.types import LogIndex, WriteSeq
-from raft_actors.peer.leadership import DISK_SILENT_MS_MAX, EXCUSED_MS_MAX, LeaderHealth
+from raft_actors.peer.replication.leadership import DISK_SILENT_MS_MAX, EXCUSED_MS_MAX, LeaderHealth
 from tests.support.core.builders import leader
 
 ABSENT_MS_MAX = 2_000

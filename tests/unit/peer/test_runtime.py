@@ -13,17 +13,20 @@ from typing import Any
 
 import pytest
 
+from raft_actors.clock import MonotonicClock
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ElectionTimedOut, PeerStarted, RequestReceived
 from raft_actors.core.messages import Envelope, RequestVote
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId, RequestId, Term, WriteClass
 from raft_actors.peer import engine as engine_module
+from raft_actors.peer.daemons.verify_authority import run_verify_authority
+from raft_actors.peer.delivery.state_hash import HashReport
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Done
 from raft_actors.peer.membership import Membership
+from raft_actors.peer.replication.timers import PeerTimers
 from raft_actors.peer.snapshots import Saved
-from raft_actors.peer.state_hash import HashReport
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import ClusterId, HashPoint, ReadAt, Started
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -232,7 +235,8 @@ def test_the_read_watcher_does_not_miss_a_stop_just_before_it_sleeps() -> None:
             return False
 
     has_deadlines.set()
-    daemon = threading.Thread(target=runtime._watch_reads, args=(StoppedMeanwhile(),), daemon=True)
+    arguments = (runtime._queues, PeerTimers(QUICK, 0.0), MonotonicClock(), StoppedMeanwhile())
+    daemon = threading.Thread(target=run_verify_authority, args=arguments, daemon=True)
     daemon.start()
     daemon.join(2.0)
     assert not daemon.is_alive()

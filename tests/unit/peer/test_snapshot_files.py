@@ -11,10 +11,10 @@ import pytest
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.types import EntryId, LogIndex
-from raft_actors.peer.log_size import IDLE_MS, SMALL_STATE_BYTES
-from raft_actors.peer.snapshot_files import FileStep, NameSnapshot
-from raft_actors.peer.snapshot_job import STALL_TIMEOUT_MS
-from raft_actors.peer.snapshots import RETRY_MS
+from raft_actors.peer.disk.log_size import IDLE_MS, SMALL_STATE_BYTES
+from raft_actors.peer.snapshots.files import FileStep, NameSnapshot
+from raft_actors.peer.snapshots.job import STALL_TIMEOUT_MS
+from raft_actors.peer.snapshots.manager import RETRY_MS
 from tests.support.core.builders import append, entry, follower, last_of, log_of, offer, only, restored, snapshot
 from tests.unit.peer.snapshot_bench import DEADLINE_MS, DUE, TEN, Bench
 

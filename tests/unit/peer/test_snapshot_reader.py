@@ -13,7 +13,7 @@ import pytest
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import DirectoryId, LogIndex, Term
 from raft_actors.errors import SnapshotDamaged, SnapshotGone
-from raft_actors.peer.snapshot_files import IDLE_MS_MAX, READERS_MAX, SnapshotSliceReader
+from raft_actors.peer.snapshots.files import IDLE_MS_MAX, READERS_MAX, SnapshotSliceReader
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, Slice, SliceRequest, checked
 from tests.support.core.builders import CLUSTER_ID, directory, snapshot
 

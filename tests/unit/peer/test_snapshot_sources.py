@@ -9,8 +9,8 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.core.types import EntryId, LogIndex
-from raft_actors.peer.snapshot_files import FileStep
-from raft_actors.peer.snapshots import OFFER_EXPIRY_HEARTBEATS
+from raft_actors.peer.snapshots.files import FileStep
+from raft_actors.peer.snapshots.manager import OFFER_EXPIRY_HEARTBEATS
 from tests.support.core.builders import snapshot
 from tests.unit.peer.snapshot_bench import CONFIG, DEADLINE_MS, Bench
 

@@ -9,7 +9,7 @@ import pytest
 
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, MemberId
-from raft_actors.peer.snapshot_files import (
+from raft_actors.peer.snapshots.files import (
     AbandonSnapshot,
     FileOrderResult,
     FileStep,

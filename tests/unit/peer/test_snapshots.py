@@ -11,9 +11,10 @@ from itertools import pairwise
 import pytest
 
 from raft_actors.core.types import EntryId
-from raft_actors.peer.snapshot_files import FileStep
-from raft_actors.peer.snapshot_job import ASK_AGAIN_MS, SLICES_AHEAD_MAX, STALL_TIMEOUT_MS
-from raft_actors.peer.snapshots import RETRY_MS, NotSaved, Saved
+from raft_actors.peer.snapshots import NotSaved, Saved
+from raft_actors.peer.snapshots.files import FileStep
+from raft_actors.peer.snapshots.job import ASK_AGAIN_MS, SLICES_AHEAD_MAX, STALL_TIMEOUT_MS
+from raft_actors.peer.snapshots.manager import RETRY_MS
 from raft_actors.protocol.slices import INLINE_BYTES_MAX
 from tests.support.core.builders import (
     CLUSTER_ID,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
-from raft_actors.peer.state_hash import KEPT_MAX, HashComparison, HashReport, HashWatch, OwnHashes
+from raft_actors.peer.delivery.state_hash import KEPT_MAX, HashComparison, HashReport, HashWatch, OwnHashes
 from raft_actors.protocol.application_messages import ClusterId, HashPoint, Provenance
 from tests.support.core.builders import directory, restored
 

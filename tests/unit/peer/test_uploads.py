@@ -26,7 +26,7 @@ from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.errors import BucketError, FlushFailed, PeerFailed, SnapshotDamaged, Superseded
 from raft_actors.peer.environment import Done, PeerOptions
 from raft_actors.peer.peer import Peer
-from raft_actors.peer.snapshots import RELEASE_SHARE
+from raft_actors.peer.snapshots.manager import RELEASE_SHARE
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AwaitingFirstSnapshot, Epoch, ShuttingDown, Started
 from raft_actors.protocol.batches import join_batches, raw_batch

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.core.types import MemberId, RpcId
-from raft_actors.peer.window import PROBE_INTERVAL_MS, CallKind, CallWindow
+from raft_actors.peer.replication.window import PROBE_INTERVAL_MS, CallKind, CallWindow
 from tests.support.peer.window import open_calls_to
 
 OPEN_MAX, PENDING_MAX, DEADLINE_MS = 3, 8, 1000

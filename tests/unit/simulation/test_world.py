@@ -276,7 +276,7 @@ def test_the_restarted_server_of_a_stopped_member_tells_callers_why() -> None:
 
 
 class TestThePeersTimers:
-    """They are those of a real peer (raft_actors/peer/timers.py)."""
+    """They are those of a real peer (raft_actors/peer/replication/timers.py)."""
 
     @staticmethod
     def times_ms(store: Store, member: int, method: str) -> list[int]:

@@ -14,10 +14,10 @@ from raft_actors.core.effects import SendReply
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES
 from raft_actors.core.replication import URGENT_BYTES_MAX, unsettled_bytes
 from raft_actors.core.types import WriteClass
+from raft_actors.peer.delivery.feed import CALLS_MAX
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
-from raft_actors.peer.feed import CALLS_MAX
-from raft_actors.peer.snapshot_job import SLICES_AHEAD_MAX
-from raft_actors.peer.window import CallKind
+from raft_actors.peer.replication.window import CallKind
+from raft_actors.peer.snapshots.job import SLICES_AHEAD_MAX
 from tests.simulation.group.checks.violation import Violation
 
 OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * len(WriteClass) * HostLimits().proposals_in_flight_max

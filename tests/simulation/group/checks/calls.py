@@ -24,7 +24,7 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import DirectoryId, EntryId, MemberId, RequestId, RpcId
 from raft_actors.peer.engine import PENDING_CALLS_MAX
-from raft_actors.peer.window import CallKind, kind_of
+from raft_actors.peer.replication.window import CallKind, kind_of
 from tests.simulation.group.checks.disks import Disk, Disks
 from tests.simulation.group.checks.peers import Peer
 from tests.simulation.group.checks.tree import Tree

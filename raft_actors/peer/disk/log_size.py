@@ -37,7 +37,8 @@ LIMIT_BYTES_MIN: Final = 1024 * 1024 * 1024
 
 
 class LogSize:
-    """`SnapshotManager` (snapshots.py) reports each snapshot and compaction to this class, and asks what is due."""
+    """`SnapshotManager` (snapshots/manager.py) reports each snapshot and compaction to this class, and asks what is
+    due."""
 
     def __init__(self, state: State, config: RaftConfig, log_bytes: int) -> None:
         self._state, self._config = state, config

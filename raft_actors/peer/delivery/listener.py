@@ -23,8 +23,8 @@ from typing import Final, TypeAlias
 from raft_actors.core.types import LogIndex
 from raft_actors.failures import SUCCESSOR_S, Failures
 from raft_actors.network.pending import Waits
+from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.environment import ApplyDone
-from raft_actors.peer.feed import ApplyCall
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import decode_slice

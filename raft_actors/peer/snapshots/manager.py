@@ -1,7 +1,7 @@
 """Decides when a snapshot is taken, fetched or abandoned, one at a time (Ruaft's snapshot daemon).
 
-The parts: snapshot_job.py moves the slices of one snapshot. log_size.py, snapshot_space.py and shrinking.py say when
-the log's size, a full disk or an emptied store calls for a snapshot. core/snapshotting.py decides what a durable
+The parts: job.py moves the slices of one snapshot. disk/log_size.py, disk/snapshot_space.py and disk/shrinking.py say
+when the log's size, a full disk or an emptied store calls for a snapshot. core/snapshotting.py decides what a durable
 snapshot means for Raft.
 
 Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
@@ -37,8 +37,7 @@ Why this is safe, and always makes progress:
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
@@ -46,12 +45,13 @@ from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.snapshotting import releasable_bytes
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.peer.disk.log_size import LogSize
+from raft_actors.peer.disk.shrinking import ShrinkPolicy
+from raft_actors.peer.disk.snapshot_space import SpacePolicy
 from raft_actors.peer.disk_faults import DiskFault
-from raft_actors.peer.log_size import LogSize
-from raft_actors.peer.shrinking import ShrinkPolicy
-from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
-from raft_actors.peer.snapshot_job import Job, JobPorts
-from raft_actors.peer.snapshot_space import SpacePolicy
+from raft_actors.peer.snapshots import NotSaved, SaveAnswer, Saved
+from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
+from raft_actors.peer.snapshots.job import Job, JobPorts
 from raft_actors.protocol.application_messages import Provenance
 from raft_actors.protocol.slices import Slice
 from raft_actors.retry import RetryTimer
@@ -63,23 +63,6 @@ RELEASE_SHARE: Final = 8
 """Entries that a snapshot covers stay in memory while they are less than 1/8 of `snapshot_log_bytes`."""
 OFFER_EXPIRY_HEARTBEATS: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Saved:
-    """A snapshot covers everything that was committed here at the time of the request."""
-
-    index: LogIndex
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NotSaved:
-    """No snapshot was saved, for the given reason."""
-
-    why: str
-
-
-SaveAnswer: TypeAlias = Saved | NotSaved
 
 
 class SnapshotPorts(JobPorts, Protocol):

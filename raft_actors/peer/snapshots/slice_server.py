@@ -12,7 +12,7 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import SnapshotGone, StorageError, StorageFailed
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.snapshot_files import SnapshotSliceReader
+from raft_actors.peer.snapshots.files import SnapshotSliceReader
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, Slice, SliceRequest
 from raft_actors.storage.interface import SnapshotSource, Storage
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.config import RaftConfig
-from raft_actors.peer.log_size import SMALL_STATE_BYTES
+from raft_actors.peer.disk.log_size import SMALL_STATE_BYTES
 from raft_actors.storage.interface import DiskUsage
 
 PAUSE_MS: Final = 10_000
@@ -26,7 +26,8 @@ followers can get the entries that the snapshot covers."""
 
 
 class ShrinkPolicy:
-    """`SnapshotManager` (snapshots.py) reports each snapshot and measurement to this class, and asks what is due."""
+    """`SnapshotManager` (snapshots/manager.py) reports each snapshot and measurement to this class, and asks what is
+    due."""
 
     def __init__(self, config: RaftConfig, now_ms: int) -> None:
         self.usage: DiskUsage | None = None

@@ -1,6 +1,6 @@
 """What a peer's disk does when: which writes share a sync, and when the log is marked and the free space measured.
 
-This file only decides. disk.py does the work in threads, and a simulation in virtual time.
+This file only decides. daemons/disk.py does the work in threads, and a simulation in virtual time.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raft_actors.core.effects import Compact, Persist
-from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
+from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
 
 SWEEP_S: Final = 10.0
 """Seconds between two checks for snapshot files that are no longer read."""

@@ -1,9 +1,9 @@
-"""The two threads (*daemons*) that do a Raft peer's disk I/O: one writes the log, the other writes snapshot files.
+"""The daemon "disk": the only thread that writes the log of a running peer.
 
 The peer's engine queues the writes. All queued log writes form one *write group* with a single fsync, and the engine is
 told when they are durable. When the log is idle, a *synced mark* is appended: a record which tells crash recovery that
 everything before it was synced. Between writes, the disk's free space is measured for the engine.
-disk_schedule.py says when.
+disk/schedule.py says when.
 
 `close_storage` closes the storage only after every writer has ended, because a hung write may still reach the log.
 Closing appends a synced mark, which would land in the middle of that write and make the log unreadable. Closing also
@@ -13,7 +13,6 @@ respond in time, the directory stays locked until the disk responds or the proce
 
 from __future__ import annotations
 
-import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -22,40 +21,36 @@ from typing import TypeAlias
 
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.errors import StorageError
+from raft_actors.peer.daemons.daemon import Daemon
+from raft_actors.peer.daemons.queues import Queues
+from raft_actors.peer.disk.schedule import DiskSchedule, in_groups
 from raft_actors.peer.disk_faults import WriteWatch
-from raft_actors.peer.disk_schedule import SWEEP_S, DiskSchedule, in_groups
-from raft_actors.peer.effect_runner import Queues
-from raft_actors.peer.snapshot_files import FileStep, SnapshotFileWriter, SnapshotSliceReader
-from raft_actors.peer.work_queues import Daemon
 from raft_actors.storage.interface import Storage
 
 
-class Disk:
-    """The bodies of the disk and snapshot daemons of one running peer."""
+class DiskDaemon:
+    """The daemon's loop, `run`, and its counters."""
 
     def __init__(
         self,
         storage: Storage,
         queues: Queues,
-        snapshot_reader: SnapshotSliceReader,
+        schedule: DiskSchedule,
         watch: WriteWatch,
         finish_sync: Callable[[float], None],
-        *,
-        idle_mark_ms: int,
     ) -> None:
         self._storage = storage
         self._queues = queues
-        self._snapshot_reader = snapshot_reader
         self._watch = watch
         """Encloses each call of the storage: any of them that hangs holds up the log."""
         self._finish_sync = finish_sync
         """Follows each sync, and waits if a slow disk is injected (`Environment.finish_sync`)."""
-        self._schedule = DiskSchedule(idle_mark_ms)
+        self._schedule = schedule
         self.write_count, self.write_s = 0, 0.0
         """Groups of writes that were synced, and how long that took."""
 
-    def run_disk_daemon(self, stop: threading.Event) -> None:
-        """Run the disk daemon: write in order, with one sync for all queued writes, and mark an idle log as synced."""
+    def run(self, stop: threading.Event) -> None:
+        """Write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
             # Sleep until a write is queued, or until a measurement or a synced mark is due.
             self._queues.disk.wait(0.0 if stop.is_set() else self._schedule.due_s - time.monotonic())
@@ -71,31 +66,6 @@ class Disk:
                 self._schedule.marked()
             if is_stopping:
                 return
-
-    def run_snapshot_daemon(self, stop: threading.Event) -> None:
-        """Run the snapshot daemon: write snapshot files, slice by slice."""
-        writer = SnapshotFileWriter(self._storage)
-        sweep_at_s = time.monotonic() + SWEEP_S
-        try:
-            while not stop.is_set():
-                try:
-                    order = self._queues.files.get(sweep_at_s - time.monotonic())
-                except queue.Empty:
-                    self._snapshot_reader.sweep()
-                    sweep_at_s = time.monotonic() + SWEEP_S
-                    continue
-                if order is None:  # only a wake-up, to check `stop`
-                    continue
-                began_s = time.monotonic()
-                result = writer.do(order)
-                del order  # it holds a slice, in shared memory
-                if result.step is FileStep.NAMED:
-                    self._finish_sync(began_s)
-                self._queues.inbox.put(methodcaller("filed", result))
-                if self._schedule.filed(result):
-                    self._queues.disk.wake()
-        finally:
-            writer.abandon()
 
     def _write_queued(self) -> bool:
         """Write everything queued now; returns False if the queue is empty."""

@@ -6,7 +6,7 @@ offered its snapshot. The snapshot daemon writes them, and answers each order:
     ask -> accept (orders `StoreSlice`) -> slice_written    for each slice; the next is requested during the write
     name_if_ready (orders `NameSnapshot`)                   renames the temporary file, so that a restart finds it
 
-snapshots.py decides when a job begins and what follows from its end, and has the safety argument.
+manager.py decides when a job begins and what follows from its end, and has the safety argument.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.snapshotting import snapshot_of
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex, MemberId, WriteSeq
-from raft_actors.peer.snapshot_files import AbandonSnapshot, FileOrder, NameSnapshot, StoreSlice
+from raft_actors.peer.snapshots.files import AbandonSnapshot, FileOrder, NameSnapshot, StoreSlice
 from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
 

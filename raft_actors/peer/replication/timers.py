@@ -1,4 +1,4 @@
-"""When a peer's periodic work is due. This file only computes times: runtime.py waits in threads, and a simulation in
+"""When a peer's periodic work is due. This file only computes times: the daemons wait in threads, and a simulation in
 virtual time.
 
 | timer | when it fires | what the engine does |

@@ -12,7 +12,7 @@ from typing import Final
 
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import LogIndex
-from raft_actors.peer.capacity import DiskBudget, Pressure
+from raft_actors.peer.disk.capacity import DiskBudget, Pressure
 
 SHRUNK_PAUSE_MS: Final = 250
 """A snapshot for a smaller state waits this long after the last one, plus twice as long as that one took."""

@@ -1,74 +1,11 @@
-"""The queues through which other threads reach a peer's daemons. Each queue has one consumer, which keeps its order.
-
-The queues need no size limit: every item holds a resource that is bounded elsewhere, namely a handler thread of the
-actor, a slot of the call window, a write in flight, or a timer.
-"""
+"""A named thread that can be stopped, and that reports its failure."""
 
 from __future__ import annotations
 
-import queue
 import threading
-from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
 
-from raft_actors.clock import Wakeup
 from raft_actors.errors import DaemonFailed
-from raft_actors.peer.engine import PeerEngine
-
-Job: TypeAlias = Callable[[PeerEngine], None]
-Work: TypeAlias = Callable[[], None]
-
-
-class Inbox(Wakeup):
-    """The jobs for the engine daemon, which sleeps in `wait` until there is one."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._jobs: deque[Job] = deque()
-        self._is_closed = False
-
-    def put(self, job: Job) -> None:
-        """Queue a job, or drop it if the inbox is closed. Any thread may call this, and it never blocks."""
-        if not self._is_closed:
-            self._jobs.append(job)
-            self.wake()
-
-    def run_queued(self, engine: PeerEngine) -> None:
-        """Run the jobs that are queued now. Later ones wait, so that a flood starves neither the tick nor the disk."""
-        jobs = self._jobs  # `close` may replace it meanwhile
-        for _ in range(len(jobs)):
-            if self._is_closed:
-                return
-            jobs.popleft()(engine)
-
-    def close(self) -> None:
-        """Drop the queued jobs and all later ones. Does not wait for the job in progress."""
-        self._is_closed = True
-        self._jobs = deque()  # a job may hold a snapshot's slice in shared memory
-        self.wake()
-
-    def __len__(self) -> int:
-        return len(self._jobs)
-
-
-class WorkQueue:
-    """Jobs that the engine submits and the daemon `name` runs."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self._jobs = queue.SimpleQueue[Work]()  # noqa: TID251 - no wait has a timeout
-
-    def put(self, job: Work) -> None:
-        self._jobs.put(job)
-
-    def wake(self) -> None:
-        """Wakes the daemon to check whether it must stop."""
-        self.put(lambda: None)
-
-    def run(self, stop: threading.Event) -> None:
-        while not stop.is_set():
-            self._jobs.get()()
 
 
 class Daemon:
