@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,31 +45,7 @@ def measure() -> dict[str, float]:
         "get: answer it": lambda: [machine.query(get.data) for get in gets],
         "get: read its result": lambda: [get.decode(result) for get, result in zip(gets, found, strict=True)],
     }
-    if find_spec("raft_actors.recording.columns") is not None:  # older checkouts lack this module
-        steps["put: record it, up to the run's file"] = _recording(puts, written)
     return {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
-
-
-def _recording(puts: Sequence[Any], results: Sequence[bytes]) -> Callable[[], object]:
-    """All that a recorded run costs, in the process of the client and in that of the recorder."""
-    from raft_actors.client.operation import OperationReport
-    from raft_actors.client.operation_rows import Records
-    from raft_actors.recording.recorder import FetchedRecorder, RunClock
-
-    recorder, clock = FetchedRecorder(), RunClock.start()
-    number, _, _ = recorder.fetch(clock, 0)
-    records, report = Records(recorder, "client"), OperationReport(attempts=1, server=0, leader=0, term=1)
-
-    def record() -> None:
-        nonlocal number
-        for put, result in zip(puts, results, strict=True):
-            operation = records.begin(put.op, put.asked, put.measure)
-            assert operation is not None, "nothing is recorded"
-            operation(result, report)
-        number, written, _ = recorder.fetch(clock, number)
-        pickle.loads(pickle.dumps(written))
-
-    return record
 
 
 def _apply(machine: Any, commands: Sequence[bytes]) -> list[bytes]:

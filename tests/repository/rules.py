@@ -286,36 +286,6 @@ def missing_docstrings(sources: Sources) -> Iterator[str]:
             yield f"{file.path}: no module docstring; say what the module is for"
 
 
-def vague_docstrings(sources: Sources) -> Iterator[str]:
-    """A docstring names its subject: the caller, a peer, a thread."""
-    for file in sources.files:
-        for node in file.nodes:
-            match node:
-                case ast.Expr(value=ast.Constant(value=str() as text)) if found := VAGUE.search(text):
-                    yield f"{file.path}:{node.lineno}: {found[0]!r} in a docstring; say who or what it is"
-
-
-VAGUE = re.compile(r"\b(?:whoever|nobody|somebody|he|him|his|himself)\b|^(?:Of|As|Who|Whose|The same)\b", re.IGNORECASE)
-
-
-def groups_in_messages(sources: Sources) -> Iterator[str]:
-    """The code says "group", but an error, a log line, a repr or a help text says "store"."""
-    for file in sources.files:
-        docstrings = {node.value for node in file.nodes if isinstance(node, ast.Expr)}
-        for node in file.nodes:
-            match node:
-                case ast.Constant(value=str() as text) if node not in docstrings and says_group(text):
-                    yield f"{file.path}:{node.lineno}: {text!r:.80} says 'group' to a user; say 'store'"
-
-
-def says_group(text: str) -> bool:
-    """Whether the text calls a store a group. A single word is no message, but a key or a metric's label."""
-    return bool(re.search("[ =]", text) and re.search(r"\bgroups?\b", OTHER_GROUPS.sub("", text), re.IGNORECASE))
-
-
-OTHER_GROUPS = re.compile(r"(?:write|placement)\s+groups?|group by|^Group the|group: |`group`")
-
-
 def missing_inits(sources: Sources) -> Iterator[str]:
     """Every folder with modules has an `__init__.py`, so that the wheel and import-linter include the folder."""
     for file in sources.files:

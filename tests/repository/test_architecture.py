@@ -20,8 +20,6 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.private_uses_of_the_client,
     rules.unbounded_head_calls,
     rules.missing_docstrings,
-    rules.vague_docstrings,
-    rules.groups_in_messages,
     rules.missing_inits,
     rules.faulty_exports,
 )

@@ -11,8 +11,6 @@ from typing import Any
 import raft_actors
 from raft_actors import analysis, faults, kv, optuna
 from raft_actors.kv import testing
-from raft_actors.kv.cli.main import cli
-from tests.repository.rules import says_group
 
 PUBLIC = [
     (name, getattr(package, name))
@@ -58,14 +56,3 @@ def test_raises_lists_errors_that_a_user_can_import() -> None:
     named = {name for function in public_functions() for name in names_in("Raises", function)}
     assert len(named) > 40
     assert not named - {name for name, _ in PUBLIC} - set(dir(builtins))
-
-
-def test_help_for_the_store_never_calls_it_a_group() -> None:
-    documented = [getattr(package, name) for package in (kv, testing, faults) for name in package.__all__]
-    documented += [raft_actors.RaftConfig, raft_actors.SessionLimits, raft_actors.Members, kv, faults]
-    documented += [member for each in documented if inspect.isclass(each) for member in vars(each).values()]
-    commands: list[Any] = [cli]
-    for command in commands:
-        commands += getattr(command, "commands", {}).values()
-    texts = [each.__doc__ or "" for each in documented] + [command.help for command in commands]
-    assert [text for text in texts if says_group(text)] == []

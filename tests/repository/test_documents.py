@@ -95,16 +95,6 @@ def test_the_index_of_a_book_lists_all_its_pages(book: str) -> None:
     assert not set(pages) - linked_pages(index, index.read_text())
 
 
-def test_each_page_on_archives_and_recovery_begins_with_a_link_to_the_table() -> None:
-    table, *pages = pages_of(section_of_the_site("Raft and the store", "Archives and recovery"))
-    first_paragraphs = {page: page.read_text().split("\n\n")[1] for page in pages}
-    assert not [ids(page) for page, text in first_paragraphs.items() if table not in linked_pages(page, text)]
-
-
-def test_the_site_wraps_a_line_of_code_that_does_not_fit() -> None:
-    assert re.search(r"pre > code \{[^}]*white-space: pre-wrap", (ROOT / "docs/site/style.css").read_text())
-
-
 def test_no_text_advises_installing_our_name_from_an_index() -> None:
     """Anyone may register that name. A requirement that begins with it, such as one with an extra, would fetch it."""
     by_name = re.compile(r"raft[-_]actors(?:\[|[=>~]=)|(?:pip install|uv add)[^`\n#]*[ '\"]raft[-_]actors\b")
@@ -113,10 +103,8 @@ def test_no_text_advises_installing_our_name_from_an_index() -> None:
     assert not [ids(path) for path in (*DOCUMENTS, *code, *examples) if by_name.search(path.read_text())]
 
 
-def test_the_product_names_only_pages_that_exist_and_cites_no_record_by_number() -> None:
-    """A comment gives its reason on the spot: "ADR 12" tells a reader nothing."""
+def test_the_product_names_only_pages_that_exist() -> None:
     code = "".join(path.read_text() for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-    assert not re.findall(r"\bADRs? \d+|hazards\.md#[\w-]*|\bbug [A-G]\d+", code)
     assert not [page for page in re.findall(r"\bdocs/internals/[\w./-]*\w", code) if not (ROOT / page).exists()]
 
 

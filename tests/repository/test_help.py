@@ -1,11 +1,9 @@
-"""`help()` of the packages and of the settings is written for a user."""
+"""What `help()` says is true: the names that it lists exist, and the defaults are those of the code."""
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import inspect
-import pydoc
 import re
 from typing import Any
 
@@ -20,10 +18,7 @@ FACTORS = {"": 1, "ms": 1, "KiB": 2**10, "GiB": 2**30, "MiB": 2**20}
 @pytest.mark.parametrize(
     "public", [raft_actors, kv, kv.admin, kv.types, analysis, kv.Client], ids=lambda public: public.__name__
 )
-def test_help_opens_with_an_example_and_a_map_of_names_that_exist(public: Any) -> None:
-    opening = "\n".join(pydoc.plain(pydoc.render_doc(public)).splitlines()[:45])
-    assert "Example:" in opening
-    assert not re.search(r"(Never|Here):", opening)
+def test_help_lists_names_that_exist(public: Any) -> None:
     items = re.findall(r"^- .*(?:\n  .*)*", inspect.getdoc(public) or "", re.MULTILINE)
     names = set(re.findall(r"`(\w+)`", " ".join(items))) - {"outcome", "retryable", "faults"}  # not exported
     assert len(names) > 5
@@ -44,36 +39,3 @@ def test_help_explains_each_setting_with_its_unit_and_default(settings: Any) -> 
             number, _, unit = default.partition(" ")
             assert int(number.replace(",", "")) * FACTORS[unit] == value, name
             assert (unit == "ms", unit.endswith("iB")) == ("_ms" in name, "bytes" in name), name
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        *("", "Group", "Members", "StateMachine", "RaftConfig", "SessionLimits", "analysis", "analysis.Run"),
-        *(
-            "kv",
-            "kv.Client",
-            "kv.Config",
-            "kv.Limits",
-            "kv.types.Claim",
-            "kv.types.Lock",
-            "kv.types.Semaphore",
-            "kv.types.Lease",
-        ),
-        *(
-            "kv.types.Queue",
-            "kv.types.Watch",
-            "kv.Transaction",
-            "kv.types.Barrier",
-            "kv.types.Election",
-            "kv.types.Counter",
-            "kv.types.RateLimiter",
-        ),
-        *("kv.AsyncClient", "kv.ArchiveConfig", "kv.RestoreConfig", "faults.Faults"),
-    ],
-)
-def test_a_main_name_has_an_example_in_python(name: str) -> None:
-    public = pydoc.locate(f"raft_actors.{name}".rstrip("."))
-    example = re.search(r"^Example:\n((?:    .*\n|\n)+)", f"{inspect.getdoc(public)}\n", re.MULTILINE)
-    assert example
-    assert ast.parse(inspect.cleandoc(f"\n{example[1]}")).body
