@@ -194,7 +194,7 @@ build/buckets/.installed:
 test-platforms: $(STAMP) ## Install and try the package on several Python versions, as a user other than root. ## ONLY=conda-3.14-zip
 	$(BIN)/python -m tests.integration.platforms $(ONLY)
 
-ON_MACOS := tests/unit/sockets tests/unit/peer/test_application_listener.py \
+ON_MACOS := tests/unit/sockets tests/unit/peer/test_listener.py \
 	$(addprefix tests/integration/cluster/test_store.py::,TestBasicCalls TestFromAnotherNode TestFailures)
 
 test-macos: $(STAMP) ## Test sockets and a store on Linux, with macOS's calls imitated and Linux's hidden. ## ON_MACOS=tests/unit/storage

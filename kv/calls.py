@@ -69,7 +69,7 @@ GIVEN_BACK: Final = (
 # -- one function, several methods ------------------------------------------------------------------------------------
 
 
-Asked: TypeAlias = tuple[StoreRequest[T], float | UseDefault | None]
+TimedRequest: TypeAlias = tuple[StoreRequest[T], float | UseDefault | None]
 """The request of a call, and its timeout in seconds."""
 
 StoreKey: TypeAlias = tuple[ClientRuntime, str]
@@ -80,7 +80,7 @@ GRACE_S: Final = 5.0
 
 
 def blocking(
-    call: Callable[Concatenate[Any, P], Asked[T] | Coroutine[Any, Any, T]],
+    call: Callable[Concatenate[Any, P], TimedRequest[T] | Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
     """Turns a function that returns a request, or a coroutine function, into a method that blocks for the result."""
 
@@ -147,7 +147,8 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 def _describe(method: Any, call: Callable[..., Any], returned: str) -> None:
     """Gives `method` the docstring and signature of `call`, for `help`.
 
-    `returned` is a template for the return type: "Future[{}]" turns the `Asked[int]` of `call` into `Future[int]`.
+    `returned` is a template for the return type: "Future[{}]" turns the `TimedRequest[int]` of `call` into
+    `Future[int]`.
     """
     signature = inspect.signature(call)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")

@@ -4,9 +4,9 @@ kv/protocol/requests.py builds the requests, and raft_actors/client batches, sen
 
 Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
 returns a future, and `aio.put` is awaited. So the body of `put` ends with `return request, timeout_s` (an
-`Asked[int]`), and `@blocking` (kv/calls.py) turns that function into a method that sends the request and returns the
-`int`. A call of several requests, such as `delete_prefix`, is written as a coroutine function, which `@blocking` runs
-to its end.
+`TimedRequest[int]`), and `@blocking` (kv/calls.py) turns that function into a method that sends the request and returns
+the `int`. A call of several requests, such as `delete_prefix`, is written as a coroutine function, which `@blocking`
+runs to its end.
 
 Values are decoded in the thread that receives them (for a coroutine, the thread of its event loop), because unpickling
 runs code that the writer chose.
@@ -24,12 +24,12 @@ from raft_actors.client.generations import SameGeneration
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient, capped_s
-from raft_actors.client.shared_client import SharedClient, shared_caller
+from raft_actors.client.shared_client import SharedClient, share_client
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.errors import UnknownStore
 from raft_actors.kv import recipes, stand_ins
-from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, submitted
+from raft_actors.kv.calls import Calls, LoopWaiter, ThreadWaiter, TimedRequest, awaited, blocking, submitted
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT, encode_name
 from raft_actors.kv.protocol.conditions import Condition
@@ -151,9 +151,9 @@ class Client:
         # `shared` sends the requests of this process's clients of the store. `renewer()` renews their leases.
         renewer = renewer_of(runtime)
         if stand_in is not None:
-            shared, renewer = stand_ins.shared_caller(stand_in), lambda: stand_in.renewer
+            shared, renewer = stand_ins.share_client(stand_in), lambda: stand_in.renewer
         elif make_client is None:
-            shared = shared_caller(group, faults=faults, records=records, likely_leader=likely_leader)
+            shared = share_client(group, faults=faults, records=records, likely_leader=likely_leader)
         else:
             shared = SharedClient(group, make_client, sharing_key=None if runtime is REAL else runtime)
         if self._scope is not None:
@@ -175,7 +175,7 @@ class Client:
         *,
         consistency: Consistency | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[Any]:
+    ) -> TimedRequest[Any]:
         """Returns the key's value, or `default` if the key does not exist.
 
         Args:
@@ -190,7 +190,7 @@ class Client:
     @checked()
     def get_versioned(
         self, key: str, *, consistency: Consistency | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
-    ) -> Asked[Versioned[Any] | None]:
+    ) -> TimedRequest[Versioned[Any] | None]:
         """Returns the key's value and version, or None if the key does not exist.
 
         Args:
@@ -212,7 +212,7 @@ class Client:
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[int]:
+    ) -> TimedRequest[int]:
         """Sets the key to a value.
 
         Args:
@@ -246,7 +246,7 @@ class Client:
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[int]:
+    ) -> TimedRequest[int]:
         """Appends a str to a str, bytes to bytes, or a list to a list.
 
         If the key does not exist, it is created. An existing key keeps its lease and its expiry.
@@ -276,7 +276,7 @@ class Client:
         if_version: int | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[bool]:
+    ) -> TimedRequest[bool]:
         """Removes the key.
 
         Args:
@@ -298,7 +298,7 @@ class Client:
     @checked()
     def contains(
         self, key: str, *, consistency: Consistency | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
-    ) -> Asked[bool]:
+    ) -> TimedRequest[bool]:
         """Returns whether the key exists, without fetching its value. `key in store` does the same.
 
         Args:
@@ -319,7 +319,7 @@ class Client:
         *,
         consistency: Consistency | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[int]:
+    ) -> TimedRequest[int]:
         """Returns the number of keys at one point in time. It does not scan them, so it is fast for any number.
 
         Args:
@@ -367,7 +367,7 @@ class Client:
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[dict[str, int]]:
+    ) -> TimedRequest[dict[str, int]]:
         """Sets several keys atomically: either all of them are written, or none.
 
         Args:
@@ -394,7 +394,7 @@ class Client:
         *,
         consistency: Consistency | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[dict[str, Any]]:
+    ) -> TimedRequest[dict[str, Any]]:
         """Returns the values of these keys, all read at one point in time. Keys that do not exist are left out.
 
         A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.types.Encoded`.
@@ -419,7 +419,7 @@ class Client:
         limit: int | None = None,
         consistency: Consistency | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[dict[str, Any]]:
+    ) -> TimedRequest[dict[str, Any]]:
         """Returns keys and their values in ascending key order, all read at one point in time.
 
         A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.types.Encoded`.
@@ -532,7 +532,7 @@ class Client:
         lease: LeaseToken | None = None,
         fence: LeaseToken | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> Asked[Committed]:
+    ) -> TimedRequest[Committed]:
         """Atomically applies the changes in `then` if all conditions are true, and otherwise those in `otherwise`.
 
         Args:
@@ -689,7 +689,7 @@ class Client:
     @checked()
     def contenders(
         self, prefix: str = "", *, limit: int | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
-    ) -> Asked[list[Contender]]:
+    ) -> TimedRequest[list[Contender]]:
         """Lists the holders and waiters of locks and semaphores. For each name, they are in order of arrival.
 
         Args:
@@ -705,7 +705,7 @@ class Client:
 
     @blocking
     @checked()
-    def end_lease(self, lease_id: int, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:
+    def end_lease(self, lease_id: int, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Revokes a lease or a lock, whichever process holds it. The holder may not notice immediately.
 
         Args:
@@ -797,7 +797,7 @@ class Client:
 
     @blocking
     @checked()
-    def quota(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[Quota]:
+    def quota(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[Quota]:
         """Returns the current size of the store's state and its quota, both in bytes.
 
         Args:
@@ -807,7 +807,9 @@ class Client:
 
     @blocking
     @checked()
-    def set_quota(self, state_bytes_max: int, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[Quota]:
+    def set_quota(
+        self, state_bytes_max: int, *, timeout_s: float | UseDefault | None = USE_DEFAULT
+    ) -> TimedRequest[Quota]:
         """Changes the quota on all members at once. The new quota survives restarts, and is included in backups.
 
         Args:
@@ -824,7 +826,7 @@ class Client:
 
     @blocking
     @checked()
-    def flush(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[None]:
+    def flush(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[None]:
         """Waits until the archive at `storage_path` holds every write that was acknowledged before this call.
 
         That includes the writes of other clients. Every later restore contains these writes. Concurrent calls share one

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
 from raft_actors.client.sender import GroupClient
-from raft_actors.client.shared_client import SharedClient, end_caller
+from raft_actors.client.shared_client import SharedClient, end_client
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
@@ -127,7 +127,7 @@ def find(name: str) -> StandIn | None:
     return None if (scope := scope_of(name)) is None else scope.stand_in
 
 
-def shared_caller(stand_in: StandIn) -> SharedClient:
+def share_client(stand_in: StandIn) -> SharedClient:
     return SharedClient(stand_in.name, stand_in.make_client, sharing_key=_SHARING_KEY)
 
 
@@ -146,10 +146,10 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        # A client checks its scope and creates its sender under the lock that `end_caller` takes. So a sender either
-        # exists when `end_caller` runs, or is never created. Only then may another store take the name.
+        # A client checks its scope and creates its sender under the lock that `end_client` takes. So a sender either
+        # exists when `end_client` runs, or is never created. Only then may another store take the name.
         scope.end()
-        end_caller(stand_in.name, _SHARING_KEY)
+        end_client(stand_in.name, _SHARING_KEY)
         for name in names:
             _in_memory.pop(name, None)
 

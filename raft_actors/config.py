@@ -84,7 +84,7 @@ class RaftConfig:
         standby_delay_ms: How long the leader may collect new entries for a follower that is not needed for a majority,
             in order to send them in one call. If another follower stalls, writes are delayed by about this long. With
             0, every follower gets every entry immediately. Default: 20 ms.
-        apply_bytes_max: Maximum bytes of entries in one call to the application. Default: 4 MiB.
+        apply_bytes_max: Maximum bytes of entries in one call to the server. Default: 4 MiB.
         proposal_bytes_max: Maximum size of one proposal. Must exceed the store's largest batch (8 MiB) plus its
             framing. Default: 9 MiB.
         uncommitted_bytes_max: Maximum bytes of entries that a leader has accepted, but that are not yet on a majority
@@ -103,7 +103,7 @@ class RaftConfig:
             whole files. Default: 8 MiB.
         idle_mark_ms: The log records that a batch of writes was synced as part of the next batch. If no batch follows
             within this time, that record is written separately. Default: 100 ms.
-        application_absent_ms_max: A leader steps down if its application process is unavailable for longer than this.
+        application_absent_ms_max: A leader steps down if its server process is unavailable for longer than this.
             Such a leader could commit entries, but could not answer clients. Default: 2,000 ms.
 
     Raises:

@@ -140,7 +140,7 @@ def give_memory_back(every_s: float = GIVE_BACK_S) -> threading.Event:
     The allocator keeps freed memory for reuse, in separate arenas for many threads. A log that repeatedly grows by tens
     of MiB and is compacted fragments them all, so the process grows although its data does not (the soak test measures
     this). Trimming pauses all threads: a few milliseconds for a peer and its log, a hundred for a 1 GiB state. So
-    applications trim only when it pays off (`FreedMemory`).
+    servers trim only when it pays off (`FreedMemory`).
     """
     stop = threading.Event()
 

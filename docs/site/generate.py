@@ -37,7 +37,7 @@ SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actor
 FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
 """The names that open their pages, in this order."""
 OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
-WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
+WRAPPERS = ("TimedRequest[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
 
 def public_names() -> dict[str, object]:

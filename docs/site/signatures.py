@@ -30,10 +30,10 @@ class Signatures(griffe.Extension):
             obj.value = None
 
     def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
-        """A `blocking` method is no coroutine, and returns the `T` of `Asked[T]`."""
+        """A `blocking` method is no coroutine, and returns the `T` of `TimedRequest[T]`."""
         if any(str(decorator.value) == "blocking" for decorator in func.decorators):
             func.labels.discard("async")
-            if str(func.returns).startswith("Asked["):
+            if str(func.returns).startswith("TimedRequest["):
                 func.returns = func.returns.slice
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:

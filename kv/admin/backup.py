@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any, Final, Self, overload
 
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.host import ApplicationHost, UnknownStateFormat, read_version
+from raft_actors.application.applier import Applier, UnknownStateFormat, read_version
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import SessionLimits, decode_settings, is_of_own_class
 from raft_actors.application.versions import Versions, versions_of
@@ -641,7 +641,7 @@ class SavedStore:
         self._reader = reader
         machine = _Unread(self.limits)
         with self._reporting_damage():
-            ApplicationHost(machine, sessions).restore(map(memoryview, reader.chunks()))
+            Applier(machine, sessions).restore(map(memoryview, reader.chunks()))
             content = read_snapshot(machine.chunks)
         self.write_count: Final = content.write_count
         """The number of the newest write. No key has a higher version."""

@@ -22,7 +22,7 @@ from typing import Any, Final, Self
 from raft_actors.checks import WAIT, checked
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import OperationError, Timeout
-from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import LeaseEnded
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, ContenderRole
@@ -186,7 +186,7 @@ class Barrier(_Barrier):
 
     @blocking
     @checked()
-    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:
+    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Deletes the stored number of parties. The next caller that passes `parties` sets it. Waiting parties remain.
 
         Args:

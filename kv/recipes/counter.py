@@ -6,7 +6,7 @@ from typing import Any
 
 from raft_actors.checks import checked
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.protocol.requests import LeaseToken
 from raft_actors.kv.recipes.handle import Handle, Store
 
@@ -33,7 +33,7 @@ class Counter(_Counter):
     @checked()
     def add(
         self, amount: int = 1, *, fence: LeaseToken | None = None, timeout_s: float | UseDefault | None = USE_DEFAULT
-    ) -> Asked[int]:
+    ) -> TimedRequest[int]:
         """Adds to the counter atomically. A missing key is treated as 0. An existing key keeps its lease and expiry.
 
         Args:
@@ -52,7 +52,7 @@ class Counter(_Counter):
 
     @blocking
     @checked()
-    def get(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[int]:
+    def get(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[int]:
         """Returns the counter's current value, or 0 if the key does not exist.
 
         Args:

@@ -28,7 +28,7 @@ from weakref import ReferenceType, ref
 
 from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.kv.calls import Asked, LoopWaiter, awaited, blocking
+from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import GrantsPaused, InvalidArgument, UseAio
 from raft_actors.kv.protocol.leases import ContenderRole
 from raft_actors.kv.protocol.names import NameKind
@@ -288,7 +288,7 @@ class Semaphore(_BlockingPermits):
 
     @blocking
     @checked()
-    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:
+    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Deletes the stored number of permits. The next caller that passes `permits` sets it.
 
         Current holders and waiters remain.

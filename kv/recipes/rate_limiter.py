@@ -30,7 +30,7 @@ from weakref import WeakValueDictionary
 from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import OperationError
-from raft_actors.kv.calls import POLL_S, Asked, Late, LoopWaiter, Mailbox, StoreKey, awaited, blocking
+from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol.names import RATE, NameKind
 from raft_actors.kv.recipes.handle import NamedHandle
@@ -235,7 +235,7 @@ class RateLimiter(_RateLimiter):
 
     @blocking
     @checked()
-    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Asked[bool]:
+    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Deletes the limiter from the store. The next `take` creates a full one, with its own object's settings.
 
         Args:

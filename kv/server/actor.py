@@ -2,7 +2,7 @@
 
 For example, a `kv.Client` sends a put to the leader's server:
 
-1. `ApplicationServer.submit` (raft_actors/application/server.py) proposes the command to the peer, as a log entry.
+1. `Server.submit` (raft_actors/application/server.py) proposes the command to the peer, as a log entry.
 2. When a majority has the entry on disk, each member's peer sends it to its server's `apply_entries`.
 3. `KVMachine._put` (machine.py) writes the key. The leader's server then answers the client with the new version.
 

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from raft_actors.application.machine import MachineSource, StateMachine
 from raft_actors.application.ports import ServerPorts
-from raft_actors.application.server import CALLS_MAX, ApplicationServer
+from raft_actors.application.server import CALLS_MAX, Server
 from raft_actors.application.settings import HostLimits
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
@@ -33,7 +33,7 @@ TIMEOUT_MS: Final = 2000
 """How long one attempt at one server may take."""
 
 
-class StoreServer(ApplicationServer):
+class StoreServer(Server):
     """One member's copy of the store, and its callers. `machine` must create a `KVMachine`."""
 
     def __init__(
@@ -66,7 +66,7 @@ class StoreServer(ApplicationServer):
         return {**self.store.gauges(), "watchers": len(self._watchers)}
 
     def apply_entries(self, request: Apply, is_time_up: Callable[[], bool]) -> ApplyAnswer | None:
-        """Applies entries, like any application, then notifies the watchers."""
+        """Applies entries, like any server, then notifies the watchers."""
         answer = super().apply_entries(request, is_time_up)
         self._watchers.applied()
         return answer

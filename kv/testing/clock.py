@@ -140,7 +140,7 @@ class ManualClock:
             stops_ms = [until_ms, *(each - self._began_ms for each in alarms_ms if each is not None)]
             for store in self._stores:
                 locks.enter_context(store.lock)
-                stops_ms.append(store.group.hosts[0].next_due_ms() or until_ms)
+                stops_ms.append(store.group.appliers[0].next_due_ms() or until_ms)
             for lease in self._leases():
                 stops_ms.append(self._now_ms + math.floor(interval_s(lease.ttl_s) * 1000))
                 if lease.until_s > self.now_s:  # a claim with `max_s` ends although it is renewed

@@ -1,11 +1,11 @@
 """An in-process replacement for a Raft group, on which `testing.memory_store` is built.
 
-`MemoryGroup` runs the real state machine and client sessions (`ApplicationHost`), but commits each entry at once,
+`MemoryGroup` runs the real state machine and client sessions (`Applier`), but commits each entry at once,
 without Raft, Ray or a disk. `MemoryServers` lets the real client call it.
 
 For example, a `put` arrives at `MemoryServers.begin`, in the client's sender thread. `MemoryGroup.submit` gives the
-batch to the member's host, wraps the host's proposal in a log entry, and applies that entry on every host. The host's
-answer reaches the client before `begin` returns.
+batch to the member's applier, wraps the applier's proposal in a log entry, and applies that entry on every applier. The
+applier's answer reaches the client before `begin` returns.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
@@ -39,9 +39,9 @@ from raft_actors.protocol.codec import join_fragments
 from raft_actors.sockets.server_link import NotSent
 
 EPOCH: Final = Epoch(bytes(16))
-"""Identifies a host's attachment to its peer. These hosts attach only once, so one value serves them all."""
+"""Identifies an applier's attachment to its peer. These appliers attach only once, so one value serves them all."""
 NO_DEADLINE_MS: Final = 2**62
-"""A host answers before its call returns, so no caller needs a deadline."""
+"""An applier answers before its call returns, so no caller needs a deadline."""
 WATCHERS_MAX: Final = 4
 """A process has one call of its watches in flight."""
 
@@ -54,57 +54,57 @@ class MemoryGroup:
     ) -> None:
         self.members = tuple(map(MemberId, range(len(machines))))
         self.machines = list(machines)
-        self.hosts = [ApplicationHost(machine, sessions, limits) for machine in machines]
-        for host in self.hosts:
-            host.attach(EPOCH)
+        self.appliers = [Applier(machine, sessions, limits) for machine in machines]
+        for applier in self.appliers:
+            applier.attach(EPOCH)
         self.cluster_id = os.urandom(16)
         self.term = Term(1)
         self.stamp_ms = 0
         """Log time: the stamp of the next entry."""
         self._tickets = map(Ticket, itertools.count(1))
-        """A *ticket* is the number by which a host matches an answer to its call."""
+        """A *ticket* is the number by which an applier matches an answer to its call."""
 
     @property
     def index(self) -> LogIndex:
         """The index of the last entry."""
-        return self.hosts[0].applied_index
+        return self.appliers[0].applied_index
 
     def serve(self, member_id: MemberId, method: str, data: bytes) -> bytes:
         """Answers a client's call of "submit" or "query"."""
         return self.submit(member_id, data) if method == "submit" else self.query(member_id, data)
 
     def submit(self, member_id: MemberId, data: bytes) -> bytes:
-        host = self.hosts[member_id]
-        host.submit(next(self._tickets), decode_submit(data)[0], NO_DEADLINE_MS)
-        while (proposal := host.next_proposal()) is not None:
-            self.propose(host, proposal)
-        [(_, answer)] = host.take_answers()[0]  # the answers to writes, each with its ticket
+        applier = self.appliers[member_id]
+        applier.submit(next(self._tickets), decode_submit(data)[0], NO_DEADLINE_MS)
+        while (proposal := applier.next_proposal()) is not None:
+            self.propose(applier, proposal)
+        [(_, answer)] = applier.take_answers()[0]  # the answers to writes, each with its ticket
         return ANSWER.encode(from_cluster(self.cluster_id, answer))
 
     def query(self, member_id: MemberId, data: bytes) -> bytes:
-        host, query = self.hosts[member_id], decode_query(data)
+        applier, query = self.appliers[member_id], decode_query(data)
         if query.flush_index is not None:  # `store.flush()` succeeds at once, because there is no archive
             results = join_fragments([b""] * len(query.requests))
             flushed = QueryDone(results=results, failed=(), applied_index=self.index, cluster_id=self.cluster_id)
             return QUERY_ANSWER.encode(flushed)
-        host.read(next(self._tickets), query.requests, self.index, NO_DEADLINE_MS)
-        [(_, answer)] = host.take_answers()[1]  # the answers to reads
+        applier.read(next(self._tickets), query.requests, self.index, NO_DEADLINE_MS)
+        [(_, answer)] = applier.take_answers()[1]  # the answers to reads
         return QUERY_ANSWER.encode(from_cluster(self.cluster_id, answer))
 
-    def propose(self, host: ApplicationHost, proposal: Proposal) -> None:
-        self.append(Command(data=proposal.data), {host: proposal.number})
+    def propose(self, applier: Applier, proposal: Proposal) -> None:
+        self.append(Command(data=proposal.data), {applier: proposal.number})
 
-    def append(self, payload: Payload, proposed_by: dict[ApplicationHost, int] | None = None) -> None:
-        """Commits one entry. `proposed_by`: the host that waits for it, with the number of its proposal."""
+    def append(self, payload: Payload, proposed_by: dict[Applier, int] | None = None) -> None:
+        """Commits one entry. `proposed_by`: the applier that waits for it, with the number of its proposal."""
         index = LogIndex(self.index + 1)
         entry = Entry(id=EntryId(self.term, index), payload=payload, stamp_ms=self.stamp_ms)
-        for host in self.hosts:
-            proposals = {index: proposed_by[host]} if proposed_by and host in proposed_by else {}
-            host.apply(Apply(epoch=EPOCH, first_index=index, entries=(entry,), proposals=proposals))
+        for applier in self.appliers:
+            proposals = {index: proposed_by[applier]} if proposed_by and applier in proposed_by else {}
+            applier.apply(Apply(epoch=EPOCH, first_index=index, entries=(entry,), proposals=proposals))
 
     def apply_due(self) -> None:
         """Appends empty entries while the machine has work that is due, as a leader does."""
-        while (due_ms := self.hosts[0].next_due_ms()) is not None and due_ms <= self.stamp_ms:
+        while (due_ms := self.appliers[0].next_due_ms()) is not None and due_ms <= self.stamp_ms:
             self.append(Noop())
 
 

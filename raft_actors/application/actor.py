@@ -1,7 +1,7 @@
 """The Ray actor that hosts one member's state machine and serves clients' calls.
 
-This actor is the member's *application*, or server. Raft runs in a second actor on the same node, the *peer*.
-`ApplicationServer` (server.py) makes the decisions. This file gives it the clocks, the event loop and the Unix socket
+This actor is the member's *server*, or server. Raft runs in a second actor on the same node, the *peer*.
+`Server` (server.py) makes the decisions. This file gives it the clocks, the event loop and the Unix socket
 to the peer, passes it the calls that arrive through Ray and sockets, and looks after the process's memory.
 
 Ray runs the constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
@@ -19,10 +19,10 @@ from typing import Any, ClassVar, Final, TypedDict
 
 import ray
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import MachineSource, Succession
 from raft_actors.application.peer_link import PeerConnector, PeerEnd, PeerLink
-from raft_actors.application.server import CALLS_MAX, ApplicationServer
+from raft_actors.application.server import CALLS_MAX, Server
 from raft_actors.application.settings import HostLimits, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.application.watchdog import Watchdog
@@ -59,7 +59,7 @@ HOLDS_MAX: Final = CALLS_MAX // 4
 """Maximum concurrent `hold` calls, with which waiting Ray tasks release their CPU (client/task_cpu.py)."""
 BEGIN_AGAIN_S: Final = 1.0
 BEGIN_TIMES: Final = 600
-"""Interval and limit for retrying `run` on an application that has not started."""
+"""Interval and limit for retrying `run` on a server that has not started."""
 FREED_POLL_S: Final = 1.0
 """Seconds between two checks of how much memory was freed."""
 LEADER_TRIMS_AFTER_S: Final = 10.0
@@ -72,12 +72,12 @@ IN_THE_LOOP: Final = "a task of its server fails"
 
 
 class ServerRow(TypedDict):
-    """An application's answer to `status`."""
+    """A server's answer to `status`."""
 
     member_id: int
     attached: bool
     restoring: bool
-    """Whether the application is reading a snapshot."""
+    """Whether the server is reading a snapshot."""
     restoring_bytes: int
     """How much of that snapshot it has read."""
     machine_version: int | None
@@ -107,7 +107,7 @@ class ServerRow(TypedDict):
 class ProcessPorts:
     """Implements `ServerPorts` (ports.py) for an actor's process."""
 
-    server: ApplicationServer
+    server: Server
     """Set by the actor, which creates the server with these ports."""
 
     now_ms = staticmethod(monotonic_ms)
@@ -157,9 +157,9 @@ class ProcessPorts:
         assert isinstance(link, PeerLink), "attached through nothing"
         self.peer_end.watch(link.pid, attached, link.gone)
 
-    async def restore(self, restore: Restore, make_host: Callable[[], ApplicationHost]) -> ApplicationHost:
+    async def restore(self, restore: Restore, make_applier: Callable[[], Applier]) -> Applier:
         collect_all()  # free the old state and any failed restore: two states at a time are enough
-        return await self.snapshots.restore(restore, make_host, self.watchdog)
+        return await self.snapshots.restore(restore, make_applier, self.watchdog)
 
     def check_process(self, due_s: float) -> None:
         if (stall := self.stalls.check(due_s)).ms >= STALL_MS_MIN and isinstance(link := self.server.link, PeerLink):
@@ -174,7 +174,7 @@ class ProcessPorts:
 class ApplicationActor:
     """One member's server on Ray. All methods are coroutines on one loop."""
 
-    server_class: ClassVar[type[ApplicationServer]] = ApplicationServer
+    server_class: ClassVar[type[Server]] = Server
 
     _member = "?"
     """Group and id, for `repr`, which must work at any time."""
@@ -256,7 +256,7 @@ class ApplicationActor:
     async def stamp_log(self, timeout_ms: int) -> None:
         """Before a shutdown: commit an entry without commands, if this member leads and anything is due. The next start
         knows log time only from the log (core/log_time.py)."""
-        if self._server.host is not None and self._server.host.next_due_ms() is not None:
+        if self._server.applier is not None and self._server.applier.next_due_ms() is not None:
             # Batches without a session all have the same client id and sequence. With a repeated attempt number too,
             # this batch would be taken for a duplicate.
             attempt = time.monotonic_ns()
@@ -283,8 +283,8 @@ class ApplicationActor:
                 trim_memory()
 
     def _is_trim_due(self, freed: FreedMemory) -> bool:
-        host = self._server.host  # a variable of the endless coroutine would keep a replaced state in memory
-        return host is not None and freed.is_due(host.state_bytes, is_kept=self._ports.snapshots.holds_state)
+        applier = self._server.applier  # a variable of the endless coroutine would keep a replaced state in memory
+        return applier is not None and freed.is_due(applier.state_bytes, is_kept=self._ports.snapshots.holds_state)
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """asyncio: a timer or a socket's callback has raised, which the loop survives."""
@@ -314,11 +314,11 @@ class ApplicationActor:
         return 0.0
 
     async def submit(self, *data: bytes) -> bytes:
-        """See `ApplicationServer.submit`."""
+        """See `Server.submit`."""
         return await self._server.await_reply(self._server.submit, b"".join(data))
 
     async def query(self, *data: bytes) -> bytes:
-        """See `ApplicationServer.query`."""
+        """See `Server.query`."""
         return await self._server.await_reply(self._server.query, b"".join(data))
 
     async def relayed(self, *data: bytes) -> bytes:
@@ -327,37 +327,37 @@ class ApplicationActor:
 
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
         """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot."""
-        return await self._ports.backups.export(self._server.sound_host, asked)
+        return await self._ports.backups.export(self._server.sound_applier, asked)
 
     async def status(self) -> ServerRow:
-        """Returns this application's progress, for `kv.status` and `doctor`."""
-        server, host = self._server, self._server.host
+        """Returns this server's progress, for `kv.status` and `doctor`."""
+        server, applier = self._server, self._server.applier
         return {
             "member_id": int(self._member_id),
-            "attached": host is not None and host.epoch is not None,
+            "attached": applier is not None and applier.epoch is not None,
             "restoring": server.is_restoring,
             "restoring_bytes": self._ports.snapshots.restoring_bytes,
             "machine_version": None if server.versions is None else server.versions.own,
-            "applied_index": host.applied_index if host is not None else 0,
-            "state_hash": host.state_hash.hex() if host is not None else None,
-            "waiting": host.waiting_count if host is not None else 0,
+            "applied_index": applier.applied_index if applier is not None else 0,
+            "state_hash": applier.state_hash.hex() if applier is not None else None,
+            "waiting": applier.waiting_count if applier is not None else 0,
             "error": server.error,
             "failure": self._failures.repeated(),
             "failure_count": self._failures.count,
             "niceness": niceness(),
             "malformed": server.malformed_count,
             "stall_ms_max": round(self._ports.stalls.ms_max, 1),
-            "state_bytes": host.state_bytes if host is not None else 0,
-            "state_bytes_max": host.state_bytes_max if host is not None else None,
+            "state_bytes": applier.state_bytes if applier is not None else 0,
+            "state_bytes_max": applier.state_bytes_max if applier is not None else None,
             "requests": {kind: times.row() for kind, times in server.times.items()},
-            "gauges": server.gauges() if host is not None else {},
+            "gauges": server.gauges() if applier is not None else {},
             "pid": os.getpid(),
             "node_id": ray.get_runtime_context().get_node_id(),
         }
 
 
-def application_actor_options(name: str) -> dict[str, Any]:
-    """Options of every application actor, each with its reason."""
+def server_actor_options(name: str) -> dict[str, Any]:
+    """Options of every server actor, each with its reason."""
     return {
         **detached(name, max_restarts=-1),  # comes back without state, and attaches again
         "max_concurrency": CALLS_MAX,  # many clients wait for their entries at a time

@@ -37,7 +37,7 @@ class Flushes:
 
     def __init__(self) -> None:
         self._archive: ArchiveState | None = None
-        """None if the group has no archive. A peer with an archive reports its state before the application attaches.
+        """None if the group has no archive. A peer with an archive reports its state before the server attaches.
         """
         self._waiting: list[_Waiting] = []
         self.rejection: Superseded | AwaitingFirstSnapshot | None = None

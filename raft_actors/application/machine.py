@@ -1,6 +1,6 @@
 """The interface of a user's state machine: its four methods, and how it is created.
 
-A state machine does not handle client sessions, epochs or waiting callers. The host (host.py) does that for every
+A state machine does not handle client sessions, epochs or waiting callers. The applier (applier.py) does that for every
 state machine.
 
 Every member applies the same commands in the same order, and must reach the same state. So `apply` must depend only on
@@ -106,7 +106,7 @@ class StateMachine(Protocol):
 
 
 class BatchMachine:
-    """Wraps a state machine for the host, with defaults for `begin_entry` and `apply_batch`."""
+    """Wraps a state machine for the applier, with defaults for `begin_entry` and `apply_batch`."""
 
     def __init__(self, machine: StateMachine) -> None:
         self._apply = machine.apply

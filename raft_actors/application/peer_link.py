@@ -1,4 +1,4 @@
-"""The Unix socket over which a member's application (its state machine's process) talks to its Raft peer.
+"""The Unix socket over which a member's server (its state machine's process) talks to its Raft peer.
 
 `PeerLink` sends proposals and reads, and passes the peer's messages to server.py. `PeerEnd` notices that the peer's
 process has died and tells the other members, so that they can elect a new leader without waiting for a timeout.
@@ -7,7 +7,7 @@ process has died and tells the other members, so that they can elect a new leade
 `ITERATION_S`, between which the event loop serves clients. Later frames wait until the apply call is answered.
 
 `PeerEnd` asks the kernel, which knows of a death at once, whereas Ray takes 1.3 to 1.9 s. A closed socket alone proves
-nothing, because a live peer disconnects a lagging application. But a process that ends always closes its socket, so
+nothing, because a live peer disconnects a lagging server. But a process that ends always closes its socket, so
 `PeerEnd` polls the process from then on. Nothing is reported for a peer in another pid namespace.
 """
 
@@ -25,7 +25,7 @@ import psutil
 from ray.exceptions import RayError
 
 from raft_actors.application.proposals import Proposal
-from raft_actors.application.server import ApplicationServer
+from raft_actors.application.server import Server
 from raft_actors.core.types import Incarnation, LogIndex, MemberId
 from raft_actors.network.actors import find_actor, members_with
 from raft_actors.network.names import peer_name
@@ -47,9 +47,9 @@ ITERATION_S: Final = 0.02
 class PeerLink(asyncio.Protocol):
     """One connection to the peer."""
 
-    def __init__(self, application: ApplicationServer, pid: int) -> None:
+    def __init__(self, server: Server, pid: int) -> None:
         """`pid` identifies the peer's process; 0 if the peer is in another pid namespace."""
-        self._application = application
+        self._server = server
         self.pid = pid
         self._reader = FrameReader()
         self._frames: deque[IpcFrame] = deque()
@@ -63,7 +63,7 @@ class PeerLink(asyncio.Protocol):
         """Set when the connection has ended."""
 
     @classmethod
-    async def connect(cls, address: str, application: ApplicationServer) -> PeerLink:
+    async def connect(cls, address: str, server: Server) -> PeerLink:
         """A connection to the peer at `address`. Raises `OSError`, also when no process of our user listens there."""
         # Connect here, not through the loop: uvloop, which Ray uses if installed, lacks abstract addresses.
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -78,7 +78,7 @@ class PeerLink(asyncio.Protocol):
                 )
             loop = asyncio.get_running_loop()
             pid = remote_pid(connection)
-            _, link = await loop.create_unix_connection(lambda: cls(application, pid), sock=connection)
+            _, link = await loop.create_unix_connection(lambda: cls(server, pid), sock=connection)
         except BaseException:
             connection.close()
             raise
@@ -141,7 +141,7 @@ class PeerLink(asyncio.Protocol):
         self.gone.set()
         self._frames.clear()
         self._applying = None
-        self._application.peer_gone()  # first, so that the reads that fail below are not retried on this link
+        self._server.peer_gone()  # first, so that the reads that fail below are not retried on this link
         self._reads.end_all()
 
     # -- inside -------------------------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ class PeerLink(asyncio.Protocol):
 
     def _apply(self, number: int, request: application_messages.Apply) -> bool:
         """Continue an apply call. Returns whether it is answered."""
-        answer = self._application.apply_entries(request, self._is_time_up)
+        answer = self._server.apply_entries(request, self._is_time_up)
         if answer is None:
             return False
         self._write(IpcKind.APPLY_ANSWER, number, application_messages.APPLY_ANSWER.encode(answer))
@@ -184,20 +184,20 @@ class PeerLink(asyncio.Protocol):
     def _handle_frame(self, frame: IpcFrame) -> None:
         match frame.kind:
             case IpcKind.ATTACH_ANSWER:
-                self._application.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
+                self._server.peer_attached(application_messages.ATTACH_ANSWER.decode(frame.payload))
             case IpcKind.APPLY:
                 self._applying = frame.number, application_messages.decode_apply(frame.payload)
             case IpcKind.LEADERSHIP_LOST:
-                self._application.peer_lost_leadership(application_messages.LEADERSHIP_LOST.decode(frame.payload))
+                self._server.peer_lost_leadership(application_messages.LEADERSHIP_LOST.decode(frame.payload))
             case IpcKind.ASK_SLICE:
-                self._application.peer_asks_slice(application_messages.ASK_SLICE.decode(frame.payload), self)
+                self._server.peer_asks_slice(application_messages.ASK_SLICE.decode(frame.payload), self)
             case IpcKind.PROPOSE_ANSWER:
-                self._application.peer_rejects(frame.number, application_messages.PROPOSE_ANSWER.decode(frame.payload))
+                self._server.peer_rejects(frame.number, application_messages.PROPOSE_ANSWER.decode(frame.payload))
             case IpcKind.READ_ANSWER:
                 read = application_messages.READ_ANSWER.decode(frame.payload) if frame.payload else None
                 self._reads.end(frame.number, read)
             case IpcKind.ARCHIVE_STATE:
-                self._application.peer_reports_archive(application_messages.ARCHIVE_STATE.decode(frame.payload))
+                self._server.peer_reports_archive(application_messages.ARCHIVE_STATE.decode(frame.payload))
             case _:
                 raise Malformed(
                     f"the peer sent its server an unexpected frame of kind {frame.kind.name}: "
@@ -226,17 +226,17 @@ class PeerConnector:
         self._named_address: str | None = None
         self._asking: asyncio.Task[None] | None = None
 
-    async def connect(self, application: ApplicationServer) -> PeerLink:
+    async def connect(self, server: Server) -> PeerLink:
         """Makes one attempt. Raises as `PeerLink.connect` does."""
         if self._asking is None or self._asking.done():
             self._asking = asyncio.create_task(self._ask_for_ever())
         link, named_address = None, self._named_address
         if named_address is not None:
             with contextlib.suppress(OSError):  # the peer has restarted since
-                link = await PeerLink.connect(named_address, application)
+                link = await PeerLink.connect(named_address, server)
                 self.last_address = named_address
         if link is None:
-            link = await PeerLink.connect(self.usual_address, application)
+            link = await PeerLink.connect(self.usual_address, server)
             self.last_address = self.usual_address
         self._asking.cancel()
         self._asking = None

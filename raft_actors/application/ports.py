@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Protocol
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.reads import Known
 from raft_actors.application.snapshot_sender import SliceReceiver, SnapshotSender
@@ -98,10 +98,8 @@ class ServerPorts(Protocol):
     def watch_peer(self, attached: application_messages.Attached) -> None:
         """Tells the other members when the process that has just answered `attached` ends."""
 
-    async def restore(
-        self, restore: application_messages.Restore, make_host: Callable[[], ApplicationHost]
-    ) -> ApplicationHost:
-        """Returns a new host, restored from the peer's snapshot. Raises if that fails; a retry may succeed."""
+    async def restore(self, restore: application_messages.Restore, make_applier: Callable[[], Applier]) -> Applier:
+        """Returns a new applier, restored from the peer's snapshot. Raises if that fails; a retry may succeed."""
 
     def check_process(self, due_s: float) -> None:
         """Does the process's own part of a periodic check that was due at `due_s`."""

@@ -1,8 +1,8 @@
 """Packs clients' writes into log entries, and tracks each write until it has an answer.
 
 An *attempt* is one try of a client to submit a batch of commands. A *proposal* is a log entry with several attempts,
-which the server hands to its *peer*, the process that runs Raft. A *ticket* names a waiting caller. host.py drives this
-class and passes in the time.
+which the server hands to its *peer*, the process that runs Raft. A *ticket* names a waiting caller. applier.py drives
+this class and passes in the time.
 
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. It then ends in one of three
 ways:
@@ -68,7 +68,8 @@ class EndedAttempts:
     """Attempts that were answered, so that a late duplicate of one is not proposed: the client may have been told that
     the attempt had no effect.
 
-    All hosts of a process share one instance: the host may be created or replaced between a call and its duplicate.
+    All appliers of a process share one instance: the applier may be created or replaced between a call and its
+    duplicate.
     """
 
     def __init__(self, attempts_max: int) -> None:
@@ -102,7 +103,7 @@ _Entry: TypeAlias = tuple[_Waiting, ...]
 
 
 class Proposals:
-    """The waiting attempts of one application. Answers collect until `take_answers`."""
+    """The waiting attempts of one server. Answers collect until `take_answers`."""
 
     def __init__(self, limits: HostLimits, ended: EndedAttempts, version: int | None = None) -> None:
         """`version` is that of a user's class. Each entry with commands is tagged with it."""

@@ -36,10 +36,10 @@ class _Read:
 
 
 class Reads:
-    """The waiting query calls of one application. Answers collect until `take_answers`."""
+    """The waiting query calls of one server. Answers collect until `take_answers`."""
 
-    # `run` is passed with each call, because storing it would form a reference cycle with the host. That would keep a
-    # replaced host's whole state in memory until a full collection, and none runs (process.py).
+    # `run` is passed with each call, because storing it would form a reference cycle with the applier. That would keep
+    # a replaced applier's whole state in memory until a full collection, and none runs (process.py).
 
     def __init__(self, limits: HostLimits) -> None:
         self._waiting_max = limits.reads_waiting_max

@@ -1,24 +1,24 @@
-"""`ApplicationServer`: everything that a member's server decides, without its clocks, sockets and event loop.
+"""`Server`: everything that a member's server decides, without its clocks, sockets and event loop.
 
-The server, or *application*, hosts the member's state machine. Raft runs in a second process on the same node, the
+The server, or *server*, hosts the member's state machine. Raft runs in a second process on the same node, the
 *peer*. The server *attaches* to the peer under a random *epoch* that identifies the connection. It then forwards
-clients' commands to the peer, and applies the committed entries that come back, by means of `ApplicationHost`
-(host.py). It reaches its surroundings only through `ServerPorts` (ports.py), so the Ray actor (actor.py) and a
+clients' commands to the peer, and applies the committed entries that come back, by means of `Applier`
+(applier.py). It reaches its surroundings only through `ServerPorts` (ports.py), so the Ray actor (actor.py) and a
 simulation run the same class.
 
 A write passes through the methods below like this:
 
-1. `submit` registers the client's callback under a number, the *ticket*, and gives the batch to the host.
-2. `_propose_and_deliver` sends the host's next proposal, a log entry with the waiting batches, to the peer.
-3. `apply_entries` passes the committed entry to the host, which applies it.
-4. `_deliver` takes the host's answers, and calls each ticket's callback.
+1. `submit` registers the client's callback under a number, the *ticket*, and gives the batch to the applier.
+2. `_propose_and_deliver` sends the applier's next proposal, a log entry with the waiting batches, to the peer.
+3. `apply_entries` passes the committed entry to the applier, which applies it.
+4. `_deliver` takes the applier's answers, and calls each ticket's callback.
 
 A linearizable read (`query`) first asks the peer for the read index, and then gets a ticket in `_read`. A timer runs
 `_check`, which answers the callers whose deadline has passed.
 
-`attach_for_ever` keeps the application attached. It connects, tells the peer how far the state has got, and then:
+`attach_for_ever` keeps the server attached. It connects, tells the peer how far the state has got, and then:
 
-    what happens                  what the application does
+    what happens                  what the server does
     the peer answers `Attached`   keeps its state if the peer continues right after it, and else starts empty
     the peer answers `Restore`    replaces its state with the peer's snapshot, and asks again
     the peer answers `NotReady`   pauses, and asks again
@@ -28,7 +28,7 @@ A linearizable read (`query`) first asks the peer for the read index, and then g
                                   exits, and is restarted without state
     the class refuses a version   the same, whether that is the version of an entry or of a snapshot
 
-One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread.
+One event loop owns the applier, so nothing here needs a lock, and a thousand waiting clients cost no thread.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.flushes import HOLD_MS, Flushes
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.machine import MachineSource, StateMachine, create_machine
 from raft_actors.application.ports import Cancellable, FutureLike, LinkToPeer, ServerPorts, settle
 from raft_actors.application.proposals import EndedAttempts
@@ -102,7 +102,7 @@ NO_STATE: Final = Unknown(why="this member has no state yet; ask another member"
 NO_READ_INDEX: Final = Unknown(why="the peer did not answer")
 
 
-class ApplicationServer:
+class Server:
     """One member's state machine and its callers."""
 
     def __init__(
@@ -124,8 +124,8 @@ class ApplicationServer:
         self.is_restoring = False
         self._host_limits = limits or HostLimits()
         self._ended = EndedAttempts(self._host_limits.attempts_remembered_max)
-        """The attempts that were answered. Kept here, so that they are remembered when the host is replaced."""
-        self.host: ApplicationHost | None = None
+        """The attempts that were answered. Kept here, so that they are remembered when the applier is replaced."""
+        self.applier: Applier | None = None
         """The state machine with its sessions. None before the first attach or restore, and during a restore."""
         self._cluster_id: ClusterId | None = None
         """The cluster that the state belongs to."""
@@ -135,11 +135,11 @@ class ApplicationServer:
         self._epoch: Epoch | None = None
         """The epoch of the latest request to attach. `_attach_answer` gets the peer's answer to that request."""
         self._waits: Waits[Any] = Waits()
-        """The callbacks of the callers that wait for the host, by ticket."""
+        """The callbacks of the callers that wait for the applier, by ticket."""
         self._reads = ReadRounds(self._ask_read_index)
         self._flushes = Flushes()
         self.error: str | None = None
-        """What `status` shows as the present reason why this application does not work."""
+        """What `status` shows as the present reason why this server does not work."""
         self.malformed_count = 0
         self._check_timer: Cancellable | None = None
         self._check_due_s = 0.0
@@ -149,7 +149,7 @@ class ApplicationServer:
         self._machine_stopped: MachineStopped | None = None
         """The answer to every client while this member is stopped by its state machine."""
         self._peer_has_failed = False
-        """Whether the peer has failed. The application's state may be the cause, and gets no more entries, so it is not
+        """Whether the peer has failed. The server's state may be the cause, and gets no more entries, so it is not
         read."""
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self.times = {"submit": RequestTimes(), "query": RequestTimes(), "lease_read": RequestTimes()}
@@ -157,9 +157,9 @@ class ApplicationServer:
         """True within `together`, which holds proposals back until its end."""
 
     @property
-    def sound_host(self) -> ApplicationHost | None:
-        """The host, unless a failure forbids reading its state."""
-        return None if self._peer_has_failed or self._apply_failed else self.host
+    def sound_applier(self) -> Applier | None:
+        """The applier, unless a failure forbids reading its state."""
+        return None if self._peer_has_failed or self._apply_failed else self.applier
 
     # -- hooks for subclasses ------------------------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class ApplicationServer:
                     await link.gone.wait()
             except OSError as rejection:  # at first the peer is only starting
                 self._failures.record(CONNECTING, rejection, grace_s=SUCCESSOR_S)
-            except Exception as bug:  # else the member would lose its application without a trace
+            except Exception as bug:  # else the member would lose its server without a trace
                 self.show_failure(ATTACHING, bug)
             await self._ports.sleep(backoff.next_pause())
 
@@ -227,9 +227,9 @@ class ApplicationServer:
             application_messages.Attach(
                 epoch=self._epoch,
                 cluster_id=self._cluster_id,
-                applied_index=self.host.applied_index if self.host is not None else LogIndex(0),
-                hash_points=self.host.hash_points() if self.host is not None else (),
-                provenance=self.host.provenance if self.host is not None else None,
+                applied_index=self.applier.applied_index if self.applier is not None else LogIndex(0),
+                hash_points=self.applier.hash_points() if self.applier is not None else (),
+                provenance=self.applier.provenance if self.applier is not None else None,
                 machine_version=None if self.versions is None else self.versions.own,
             )
         )
@@ -240,15 +240,15 @@ class ApplicationServer:
 
     async def _restore(self, restore: Restore, link: LinkToPeer) -> bool:
         """Replace the state with the peer's snapshot. Returns False on failure; the caller then retries."""
-        if self.host is not None:
-            self.host.detach()
+        if self.applier is not None:
+            self.applier.detach()
             self._deliver()
-            self.host = None
+            self.applier = None
         self.error = f"it reads the peer's snapshot of index {restore.index}"
         began_s = self._ports.now_s()
         self.is_restoring = True
         try:
-            host = await self._ports.restore(restore, partial(self._new_host, restore.settings))
+            applier = await self._ports.restore(restore, partial(self._new_applier, restore.settings))
         except ApplicationStopped as refusal:
             self.is_restoring = False
             stopped = application_messages.Stopped(index=restore.index, why=refusal.details["why"])
@@ -264,14 +264,14 @@ class ApplicationServer:
         self.is_restoring = False
         self._restore_backoff.reset()
         self._failures.clear(RESTORING)
-        self.host, self._cluster_id, self.error, self._peer_has_failed = host, restore.cluster_id, None, False
+        self.applier, self._cluster_id, self.error, self._peer_has_failed = applier, restore.cluster_id, None, False
         LOG.info("store=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
 
-    def _new_host(self, settings: bytes) -> ApplicationHost:
+    def _new_applier(self, settings: bytes) -> Applier:
         decoded = decode_settings(settings)
         machine = self._create_machine(decoded.machine)
-        return ApplicationHost(machine, decoded.sessions, self._host_limits, self._ended, self.versions)
+        return Applier(machine, decoded.sessions, self._host_limits, self._ended, self.versions)
 
     # -- the periodic check --------------------------------------------------------------------------------------------
 
@@ -296,11 +296,11 @@ class ApplicationServer:
         self._ports.snapshots.expire()
         self._reads.expire(self._ports.now_ms())
         self._flushes.expire(self._ports.now_ms())
-        if self.host is not None:
-            if (now_ms := self._ports.lease_now_ms()) is not None and self.host.read_lease.is_wanted(now_ms):
+        if self.applier is not None:
+            if (now_ms := self._ports.lease_now_ms()) is not None and self.applier.read_lease.is_wanted(now_ms):
                 self._schedule_check(EXPIRE_S)
                 self._renew_read_lease(now_ms)
-            self.host.expire(self._ports.now_ms())
+            self.applier.expire(self._ports.now_ms())
             self._propose_and_deliver()
 
     # -- the peer's messages -------------------------------------------------------------------------------------------
@@ -322,19 +322,19 @@ class ApplicationServer:
             settle(self._attach_answer, answer)
 
     def _adopt_attachment(self, attached: Attached) -> None:
-        """Attach the host under the new epoch. Unless the peer continues right after the host's state, a new and empty
-        host takes over."""
+        """Attach the applier under the new epoch. Unless the peer continues right after the applier's state, a new and
+        empty applier takes over."""
         assert self._epoch is not None, "attached without having asked"
         assert self.link is not None, "attached through nothing"
         self._ports.watch_peer(attached)
-        keeps_state = self.host is not None and attached.first_index == self.host.applied_index + 1
-        if self.host is None or not keeps_state:
-            if self.host is not None:
-                self.host.detach()
+        keeps_state = self.applier is not None and attached.first_index == self.applier.applied_index + 1
+        if self.applier is None or not keeps_state:
+            if self.applier is not None:
+                self.applier.detach()
                 self._deliver()
-            self.host = self._new_host(attached.settings)
-        self.host.slow_calls = SlowCalls(f"store={self._group} member={self._member_id}", self._ports.now_s)
-        self.host.attach(self._epoch)
+            self.applier = self._new_applier(attached.settings)
+        self.applier.slow_calls = SlowCalls(f"store={self._group} member={self._member_id}", self._ports.now_s)
+        self.applier.attach(self._epoch)
         self._peer_has_failed = False
         self._cluster_id = attached.cluster_id
         self.error = None
@@ -346,17 +346,17 @@ class ApplicationServer:
         self, request: application_messages.Apply, is_time_up: Callable[[], bool]
     ) -> application_messages.ApplyAnswer | None:
         """Apply committed entries. None: the time was up, and the same request must be passed again."""
-        host = self.host
-        if host is None:
+        applier = self.applier
+        if applier is None:
             return application_messages.WrongEpoch()
-        if host.stopped is not None:
-            return host.stopped
+        if applier.stopped is not None:
+            return applier.stopped
         try:
-            return host.apply(request, is_time_up)
+            return applier.apply(request, is_time_up)
         except ApplicationStopped as stopped:
-            assert host.stopped is not None, "a host raises ApplicationStopped only once it has stopped"
-            self._stop(host.stopped, stopped)
-            return host.stopped
+            assert applier.stopped is not None, "an applier raises ApplicationStopped only once it has stopped"
+            self._stop(applier.stopped, stopped)
+            return applier.stopped
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
             self.error, self._apply_failed = f"{type(bug).__name__}: {bug}", True
             LOG.exception(
@@ -379,19 +379,19 @@ class ApplicationServer:
 
     def peer_rejects(self, number: int, rejection: application_messages.ProposeRejection) -> None:
         """The peer did not append the proposal with this number."""
-        if self.host is not None:
-            self.host.proposal_rejected(number, rejection)
+        if self.applier is not None:
+            self.applier.proposal_rejected(number, rejection)
             self._propose_and_deliver()
 
     def peer_lost_leadership(self, news: application_messages.LeadershipLost) -> None:
         """The peer no longer leads."""
-        if self.host is not None:
-            self.host.leadership_lost(news)
+        if self.applier is not None:
+            self.applier.leadership_lost(news)
             self._propose_and_deliver()
 
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: SliceReceiver) -> None:
         """The peer requests the next slice of the state."""
-        self._ports.spawn(self._ports.snapshots.give(self.host, asked, link))
+        self._ports.spawn(self._ports.snapshots.give(self.applier, asked, link))
 
     def peer_reports_archive(self, archive: application_messages.ArchiveState) -> None:
         """The group's archive has advanced, has failed, or has another owner."""
@@ -404,8 +404,8 @@ class ApplicationServer:
         self.error = self.error or "its peer is gone"  # an earlier error is more informative
         if self._attach_answer is not None:
             settle(self._attach_answer, application_messages.NotReady(why=self.error))
-        if self.host is not None and self.host.stopped is None and self.host.epoch is not None:
-            self.host.detach()
+        if self.applier is not None and self.applier.stopped is None and self.applier.epoch is not None:
+            self.applier.detach()
             self._deliver()
 
     # -- clients -------------------------------------------------------------------------------------------------------
@@ -455,11 +455,11 @@ class ApplicationServer:
             return
         ticket = self._ticket(self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count))
         try:
-            if self.host is None:
+            if self.applier is None:
                 self._ended.add(attempt.key)
                 self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
             else:
-                self.host.submit(ticket, attempt, self._ports.now_ms() + timeout_ms)
+                self.applier.submit(ticket, attempt, self._ports.now_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
             self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
         self._propose_and_deliver()
@@ -523,16 +523,21 @@ class ApplicationServer:
 
         No lease is used if the clock stops while the machine sleeps, because the lease could outlive its time.
         """
-        if self.host is None or (now_ms := self._ports.lease_now_ms()) is None:
+        if self.applier is None or (now_ms := self._ports.lease_now_ms()) is None:
             return None
-        self.host.read_lease.want(now_ms)
+        self.applier.read_lease.want(now_ms)
         self._renew_read_lease(now_ms)
-        return self.host.read_lease.index_at(now_ms)
+        return self.applier.read_lease.index_at(now_ms)
 
     def _renew_read_lease(self, now_ms: int) -> None:
-        host, link = self.host, self.link
-        if host is not None and host.epoch is not None and link is not None and host.read_lease.begin_renewal(now_ms):
-            link.read(application_messages.AskReadLease(epoch=host.epoch), host.read_lease.end_renewal)
+        applier, link = self.applier, self.link
+        if (
+            applier is not None
+            and applier.epoch is not None
+            and link is not None
+            and applier.read_lease.begin_renewal(now_ms)
+        ):
+            link.read(application_messages.AskReadLease(epoch=applier.epoch), applier.read_lease.end_renewal)
 
     def _read(
         self, requests: list[bytes], index: LogIndex, deadline_ms: int, answer: Callable[[QueryAnswer], None]
@@ -540,10 +545,10 @@ class ApplicationServer:
         """Answer from a state that has applied `index`."""
         ticket = self._ticket(answer)
         try:
-            if (host := self.sound_host) is None:
+            if (applier := self.sound_applier) is None:
                 self._waits.end(ticket, NO_STATE)
             else:
-                host.read(ticket, requests, index, deadline_ms)
+                applier.read(ticket, requests, index, deadline_ms)
         except ApplicationStopped:
             self._waits.end(ticket, NO_STATE)
         self._deliver()
@@ -576,7 +581,7 @@ class ApplicationServer:
             )
 
     def _ask_read_index(self, on_read_index: Known) -> None:
-        if self.link is None or self.host is None or self.host.epoch is None:
+        if self.link is None or self.applier is None or self.applier.epoch is None:
             on_read_index(application_messages.NotLeader(leader=None))  # not attached: no peer would answer
         else:
             self.link.read(application_messages.Read(), on_read_index)
@@ -590,23 +595,23 @@ class ApplicationServer:
     # -- inside --------------------------------------------------------------------------------------------------------
 
     def _ticket(self, answer: Callable[[Any], None]) -> Ticket:
-        """Registers a caller's callback, and returns the ticket by which the host names that caller."""
+        """Registers a caller's callback, and returns the ticket by which the applier names that caller."""
         self._schedule_check(EXPIRE_S)
         return Ticket(self._waits.begin(answer))
 
     def _deliver(self) -> None:
-        """Deliver the host's collected answers to the waiting callers."""
-        if self.host is None:
+        """Deliver the applier's collected answers to the waiting callers."""
+        if self.applier is None:
             return
-        for answers in self.host.take_answers():
+        for answers in self.applier.take_answers():
             for ticket, answer in answers:
                 self._waits.end(ticket, answer)
 
     def _propose_and_deliver(self) -> None:
         """Propose as much as the pipeline accepts, then deliver answers."""
-        host, link = self.host, self.link
-        if host is not None and link is not None and not self._is_gathering:
-            while (proposal := host.next_proposal(self.preface(), now_ms=self._ports.now_ms())) is not None:
+        applier, link = self.applier, self.link
+        if applier is not None and link is not None and not self._is_gathering:
+            while (proposal := applier.next_proposal(self.preface(), now_ms=self._ports.now_ms())) is not None:
                 link.propose(proposal)
         self._deliver()
 

@@ -1,14 +1,14 @@
 """Client sessions, which make a retried batch of commands take effect exactly once (dissertation §6.3).
 
-A client numbers its batches (`sequence`), and says with `acked_below` which results it no longer needs. host.py passes
-each committed entry through `Sessions`, which runs a new batch and answers a duplicate from the stored results. The
-*window* is the limit on those results. A session is *dropped* when it has been idle for too long, or when there are too
-many sessions. `dropped_to` is the highest log index at which a dropped session was used.
+A client numbers its batches (`sequence`), and says with `acked_below` which results it no longer needs. applier.py
+passes each committed entry through `Sessions`, which runs a new batch and answers a duplicate from the stored results.
+The *window* is the limit on those results. A session is *dropped* when it has been idle for too long, or when there are
+too many sessions. `dropped_to` is the highest log index at which a dropped session was used.
 
 The rules, and what goes wrong without each:
 
 1. A batch is applied whole or not at all, and its results are kept until its sequence is acknowledged, so a retry gets
-   the first answer, not a second application. Sequences may arrive in any order; one says nothing about another.
+   the first answer, not a second server. Sequences may arrive in any order; one says nothing about another.
 2. A sequence below the highest `acked_below` applied is never applied, whatever it carries. Its results are gone, so a
    late duplicate could not be distinguished from a new batch; this also retires the batches that the client gave up as
    unknown.

@@ -1,4 +1,4 @@
-"""The limits of a member's application, the process that holds the state machine and serves clients.
+"""The limits of a member's server, the process that holds the state machine and serves clients.
 
 `SessionLimits` and `ApplicationSettings` affect the results of commands, so they are stored in the log's first record
 (the *genesis*) and are equal on all members. `HostLimits` only bounds the queues of one process. An *attempt* is one
@@ -118,7 +118,7 @@ HASH_POINT_PERIOD_MS: Final = 3_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostLimits:
-    """Bounds of one `ApplicationHost`. Raises `ConfigError` unless all are above 0."""
+    """Bounds of one `Applier`. Raises `ConfigError` unless all are above 0."""
 
     proposal_bytes_max: int = 9 * 1024 * 1024
     """Largest log entry, with all its batches. Must not exceed `RaftConfig.proposal_bytes_max`, or the peer rejects the

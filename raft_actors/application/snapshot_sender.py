@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from raft_actors.application.host import ApplicationHost, MachineFailed
+from raft_actors.application.applier import Applier, MachineFailed
 from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, SliceRejected
 from raft_actors.protocol.slices import Slice, StateSlicer
@@ -88,7 +88,7 @@ class SnapshotSender:
         if self._giving is not None and not self._giving.gathering and self._now_s() - self._asked_s > IDLE_S_MAX:
             self._giving = None
 
-    async def give(self, host: ApplicationHost | None, asked: AskSlice, link: SliceReceiver) -> None:
+    async def give(self, applier: Applier | None, asked: AskSlice, link: SliceReceiver) -> None:
         """Answer the peer's request for a slice. Several calls may overlap, because the peer repeats a slow request.
 
         1. Offset 0 of a new job begins a snapshot. Any other request for an unknown job is rejected.
@@ -100,10 +100,10 @@ class SnapshotSender:
         """
         self._asked_s = self._now_s()
         giving = self._giving
-        if asked.offset == 0 and host is not None and (giving is None or giving.job != asked.job):
+        if asked.offset == 0 and applier is not None and (giving is None or giving.job != asked.job):
             try:
                 self._slow_calls.begin()
-                slicer = StateSlicer(host.applied, host.snapshot(asked.provenance))
+                slicer = StateSlicer(applier.applied, applier.snapshot(asked.provenance))
                 self._slow_calls.end("snapshot")
             except Exception as failure:
                 self._giving = None
@@ -134,11 +134,11 @@ class SnapshotSender:
         else:
             await self._send(giving.asked, *found, link)
 
-    async def export(self, host: ApplicationHost | None, asked: AskSlice) -> tuple[Slice, bytes] | None:
+    async def export(self, applier: Applier | None, asked: AskSlice) -> tuple[Slice, bytes] | None:
         """Returns a slice for a backup; None if there is none, or another backup is being read."""
         reply = _Reply()
         if self._giving is None or self._giving.job == asked.job:
-            await self.give(host, replace(asked, by_reference=False), reply)
+            await self.give(applier, replace(asked, by_reference=False), reply)
         if reply.found is not None and reply.found[0].ends:
             self._giving = None
         return reply.found

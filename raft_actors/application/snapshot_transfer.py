@@ -16,7 +16,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
 from raft_actors.application.snapshot_sender import OutgoingSnapshot, SliceReceiver, SnapshotSender
 from raft_actors.application.watchdog import Watchdog
@@ -65,7 +65,7 @@ def _fetch(peer: Any, request: SliceRequest) -> tuple[Slice, memoryview] | None:
 
 
 class SnapshotTransfer(SnapshotSender):
-    """Sends or restores one state at a time. Runs on the application's loop, except for fetching and copying."""
+    """Sends or restores one state at a time. Runs on the server's loop, except for fetching and copying."""
 
     def __init__(self, group: str, member_id: MemberId) -> None:
         super().__init__(f"store={group} member={member_id}", time.monotonic)
@@ -111,21 +111,19 @@ class SnapshotTransfer(SnapshotSender):
                 return
         link.slice(asked.job, slice_, data)
 
-    async def restore(
-        self, restore: Restore, make_host: Callable[[], ApplicationHost], watchdog: Watchdog
-    ) -> ApplicationHost:
-        """Returns a new host restored from the peer's snapshot. Raises if reading fails; a retry may succeed."""
+    async def restore(self, restore: Restore, make_applier: Callable[[], Applier], watchdog: Watchdog) -> Applier:
+        """Returns a new applier restored from the peer's snapshot. Raises if reading fails; a retry may succeed."""
         peer = await self._find_peer()
         if peer is None:
             raise LookupError(
                 "this member's peer actor is not registered in the Ray cluster yet, so its snapshot cannot be read: "
                 "the server retries by itself"
             )
-        return await asyncio.to_thread(self._restored, make_host, peer, restore, watchdog)
+        return await asyncio.to_thread(self._restored, make_applier, peer, restore, watchdog)
 
     def _restored(
-        self, make_host: Callable[[], ApplicationHost], peer: Any, restore: Restore, watchdog: Watchdog
-    ) -> ApplicationHost:
+        self, make_applier: Callable[[], Applier], peer: Any, restore: Restore, watchdog: Watchdog
+    ) -> Applier:
         def counted_chunks() -> Iterator[memoryview]:
             watchdog.forget_thread()  # the wait for a chunk is not the class's time
             for chunk in read_snapshot(peer, restore):
@@ -137,12 +135,12 @@ class SnapshotTransfer(SnapshotSender):
 
         watchdog.note_progress()
         try:
-            host = make_host()
-            host.restore(counted_chunks())
+            applier = make_applier()
+            applier.restore(counted_chunks())
         finally:
             watchdog.forget_thread()
             self.restoring_bytes = 0
-        return host
+        return applier
 
     async def meet_peer(self) -> None:
         """Look up the peer before serving clients: its actor class takes a tenth of a second to load."""

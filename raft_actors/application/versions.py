@@ -2,7 +2,7 @@
 
 For example, version 1 takes a fee of 1 from each deposit, and version 2 a fee of 5. If version 2 applied the deposits
 that version 1 has answered, it would change their results. So each log entry names the version that accepted its
-commands (`version_tag` in protocol/batches.py), and host.py stops before an entry that the class does not allow.
+commands (`version_tag` in protocol/batches.py), and applier.py stops before an entry that the class does not allow.
 
 Likewise, version 1 would drop a field that version 2 has added to the state. So each snapshot names the version that
 wrote it, and a lower version refuses it.

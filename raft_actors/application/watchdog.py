@@ -36,7 +36,7 @@ LOGGED_S: Final = 5.0
 """Seconds from which the call is also logged, once. A shorter call is logged when it returns (slow_calls.py)."""
 
 _FOLDER: Final = os.path.dirname(__file__)
-_CALLERS: Final = (os.path.join(_FOLDER, "host.py"), os.path.join(_FOLDER, "machine.py"))
+_CALLERS: Final = (os.path.join(_FOLDER, "applier.py"), os.path.join(_FOLDER, "machine.py"))
 """The files that call the methods of a user's class."""
 _PACKAGE: Final = os.path.dirname(_FOLDER) + os.sep
 _METHODS: Final = frozenset({"apply", "apply_batch", "begin_entry", "query", "snapshot", "restore"})
@@ -120,8 +120,8 @@ def _place_in_class(thread_id: int) -> tuple[str, str] | None:
     """
     frame = sys._current_frames().get(thread_id)  # noqa: TID251 - kv/cpython.py is in a higher layer
     stack = [(each.f_code, line) for each, line in traceback.walk_stack(frame)][::-1] if frame else []
-    below_host = dropwhile(lambda each: each[0].co_filename not in _CALLERS, stack)
-    called = list(dropwhile(lambda each: each[0].co_filename.startswith(_PACKAGE), below_host))
+    below_applier = dropwhile(lambda each: each[0].co_filename not in _CALLERS, stack)
+    called = list(dropwhile(lambda each: each[0].co_filename.startswith(_PACKAGE), below_applier))
     if not called:
         return None
     method = next((code for code, _ in called if code.co_name in _METHODS), called[0][0])

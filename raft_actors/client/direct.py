@@ -1,9 +1,9 @@
 """The fast path: a blocking caller sends the first attempt from its own thread.
 
-Normally a background *sender thread* (sender.py) makes all calls, as directed by the *engine* (engine.py), which
-batches and retries them. The fast path saves the two thread switches. While the engine is idle, it opens a `FastPath`,
-which allows one caller at a time to make a call. If that call does not succeed at once, the engine takes the operation
-over and retries it. The engine can close ("recall") the fast path at any moment.
+Normally a background *sender thread* (sender.py) makes all calls, as directed by the *batcher* (batcher.py), which
+batches and retries them. The fast path saves the two thread switches. While the batcher is idle, it opens a `FastPath`,
+which allows one caller at a time to make a call. If that call does not succeed at once, the batcher takes the operation
+over and retries it. The batcher can close ("recall") the fast path at any moment.
 
 Ctrl-C may interrupt a caller at any line, so each change of state is a single compare-and-set. In this diagram, `s` is
 the session's next sequence number:
@@ -13,8 +13,8 @@ the session's next sequence number:
        +------recall--------+--> no further state
 
 The states form a chain, in which each state's successor can be set only once (`FastPathState.propose`). If a caller and
-the engine race for the same state, the one that sets the successor wins. "Free" is a plain `FastPathState`, and a query
-gives the fast path back with the same `s`.
+the batcher race for the same state, the one that sets the successor wins. "Free" is a plain `FastPathState`, and a
+query gives the fast path back with the same `s`.
 
 This module has no retries, error handling, threads, clocks or locks.
 """
@@ -58,7 +58,7 @@ class DirectAttempt(FastPathState):
     """The first attempt at an operation, made in the caller's own thread."""
 
     call_number: int | None = None
-    """The call's number in the engine, once the engine has taken the attempt over. Only the sender thread uses it."""
+    """The call's number in the batcher, once the batcher has taken the attempt over. Only the sender thread uses it."""
     ended: EndedOperations | None = None
     """The result, once the caller has read a success."""
 
@@ -68,21 +68,21 @@ class DirectAttempt(FastPathState):
         self.member_id: Final = member_id
         self.began_ms: Final = operation.deadline_ms - operation.timeout_ms
         self.batch: Final = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
-        """Only the caller uses this batch. If the engine takes the attempt over, it builds an equal batch."""
+        """Only the caller uses this batch. If the batcher takes the attempt over, it builds an equal batch."""
         self._acquisitions = count()
 
     def try_acquire(self) -> bool:
         """Returns True for the first call only.
 
-        The caller acquires the attempt before it sends, and the engine when it recalls the fast path. If the engine is
-        first, the caller sends nothing, and the engine queues the operation ahead of later operations. If the caller is
-        first, the engine treats the attempt as sent.
+        The caller acquires the attempt before it sends, and the batcher when it recalls the fast path. If the batcher
+        is first, the caller sends nothing, and the batcher queues the operation ahead of later operations. If the
+        caller is first, the batcher treats the attempt as sent.
         """
         return next(self._acquisitions) == 0
 
 
 class FastPath:
-    """Permission for a caller to make the next call on behalf of an idle engine. Thread-safe; never blocks."""
+    """Permission for a caller to make the next call on behalf of an idle batcher. Thread-safe; never blocks."""
 
     def __init__(
         self,
@@ -96,9 +96,9 @@ class FastPath:
         cluster_id: bytes | None,
     ) -> None:
         """Stale reads go to `readers` in round-robin order. Commands may use the fast path until `commands_until_ms`,
-        after which the session may have expired. The engine handles answers whose cluster id is not `cluster_id`."""
+        after which the session may have expired. The batcher handles answers whose cluster id is not `cluster_id`."""
         self.has_written = False
-        """Whether a write was acknowledged on this fast path. The engine's next flush must cover that write."""
+        """Whether a write was acknowledged on this fast path. The batcher's next flush must cover that write."""
         self.served_ms: int | None = None
         """When the latest attempt began that the leader has served on this fast path."""
         self._cluster_id = cluster_id
@@ -112,12 +112,12 @@ class FastPath:
         `take` then fails, because the predecessor already has a successor, and `recall` follows the chain."""
 
     def take(self, operation: Operation) -> DirectAttempt | None:
-        """Returns the attempt that the caller must now make; None if the operation has to go through the engine."""
+        """Returns the attempt that the caller must now make; None if the operation has to go through the batcher."""
         free, kind = self._state, operation.kind
         member_id = next(self._readers, None) if kind is OperationKind.STALE else self._leader
         if isinstance(free, DirectAttempt) or member_id is None or len(operation.request) > REQUEST_BYTES_MAX:
             return None
-        if kind is OperationKind.FLUSH:  # only the engine knows which writes it must cover (generations.py)
+        if kind is OperationKind.FLUSH:  # only the batcher knows which writes it must cover (generations.py)
             return None
         attempt = DirectAttempt(free.sequence, operation, member_id)
         if kind.is_command and attempt.began_ms >= self._commands_until_ms:
@@ -125,7 +125,7 @@ class FastPath:
         return attempt if self._advance(free, attempt) else None
 
     def encode(self, attempt: DirectAttempt, listen_ms: int) -> bytes:
-        """Encodes the call exactly as the engine would. The server may take up to `listen_ms` to answer."""
+        """Encodes the call exactly as the batcher would. The server may take up to `listen_ms` to answer."""
         batch, sequence = attempt.batch, attempt.sequence
         if batch.kind.is_command:
             # All earlier batches were answered, so `acked_below` is the sequence too. An open session needs no `opens`.
@@ -135,7 +135,7 @@ class FastPath:
     def give_back(self, attempt: DirectAttempt, data: bytes) -> EndedOperations | None:
         """If the answer in `data` is a success, frees the fast path and returns the result for the caller to deliver.
 
-        Returns None if the engine has to finish the operation. The caller must then pass the answer to the engine.
+        Returns None if the batcher has to finish the operation. The caller must then pass the answer to the batcher.
         """
         kind = attempt.batch.kind
         answer, results = outcomes.decode_answer(kind, attempt.batch, data)

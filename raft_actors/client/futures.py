@@ -334,7 +334,7 @@ ITERATION_BYTES_MAX: Final = 256 * 1024
 blocks other tasks for the rest of the iteration."""
 ITERATION_COUNT_MAX: Final = 512
 """Maximum number of results delivered per iteration of the event loop. The operations that the resumed coroutines begin
-are sent before more coroutines resume (see `GATHERED_MAX` in engine.py)."""
+are sent before more coroutines resume (see `GATHERED_MAX` in batcher.py)."""
 
 
 class Deliveries:

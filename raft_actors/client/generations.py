@@ -1,6 +1,6 @@
 """Detects that a client's group was replaced by another one of the same name.
 
-engine.py passes the cluster id of each answer to these classes, and raises the error.
+batcher.py passes the cluster id of each answer to these classes, and raises the error.
 
 A restore, a recovery, and a deletion followed by a new start each begin a *generation*, which has its own cluster id.
 Every successful answer carries that id. A single operation needs no check, because its result is correct for the

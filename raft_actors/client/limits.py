@@ -1,6 +1,6 @@
 """Capacity limits and timeouts of one client.
 
-The client (engine.py) sends its users' commands and queries to a server in batches, one batch per call. *Urgent*
+The client (batcher.py) sends its users' commands and queries to a server in batches, one batch per call. *Urgent*
 commands, such as lease renewals, have reserved capacity so that they never wait behind a backlog.
 """
 
@@ -15,7 +15,7 @@ from raft_actors.protocol.codec import FRAGMENT_OVERHEAD_BYTES, ITEMS_MAX
 
 BATCH_FRAMING_BYTES: Final = 4096
 """Bytes that a batch adds to its log entry, rounded up. Includes the command that a new store's server puts before the
-first batch (`ApplicationServer.preface`)."""
+first batch (`Server.preface`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

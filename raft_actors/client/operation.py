@@ -1,6 +1,6 @@
 """A client's data structures: operations, the batches that carry them, and the session.
 
-An *operation* is one command or query of a user. engine.py packs operations into batches, and sends and retries them.
+An *operation* is one command or query of a user. batcher.py packs operations into batches, and sends and retries them.
 
 The session ensures that each batch is applied at most once (Raft §8, dissertation §6.3). Each batch has a sequence
 number, and two more fields. `opens` is an applied index, with which the batch may open the session. `acked_below` tells
@@ -167,7 +167,7 @@ class OperationKind(StrEnum):
     FLUSH = "flush"
     """Waits until the group's archive holds every acknowledged write. Sent to the leader."""
     CONTACT = "contact"
-    """The engine's own read, sent to all members to find the leader."""
+    """The batcher's own read, sent to all members to find the leader."""
 
     @property
     def is_command(self) -> bool:
@@ -282,7 +282,7 @@ class Operation:
     timeout_ms: int
     deadline_ms: int
     waiter: Any = None
-    """The future that receives the outcome. The engine never reads it."""
+    """The future that receives the outcome. The batcher never reads it."""
     observe: Callable[[Result, OperationReport], None] | None = None
     """Records the outcome, before `waiter` receives it."""
     count: int = 1
@@ -291,13 +291,13 @@ class Operation:
     keys: Collection[str] = ()
     is_prefix: bool = False
     generation: SameGeneration | None = None
-    """The last four fields come from the `Request`. For a flush, the engine sets `generation`."""
+    """The last four fields come from the `Request`. For a flush, the batcher sets `generation`."""
     was_held_back: bool = False
     """Whether the write has had to wait for an earlier write of its key."""
     outcome: Result | None = None
     """The outcome given to `waiter`. Written by the sender."""
     number: int = 0
-    """Assigned by the engine, in the order of arrival."""
+    """Assigned by the batcher, in the order of arrival."""
     batch: PendingBatch | None = None
     """The batch that holds this operation; None: the operation was never sent."""
     _unacquired: None = None
@@ -308,8 +308,8 @@ class Operation:
     def try_acquire(self) -> bool:
         """Returns True for the first call only. Never blocks.
 
-        The engine acquires the operation before sending it, and the caller acquires it before withdrawing it. Whichever
-        comes second leaves the operation alone.
+        The batcher acquires the operation before sending it, and the caller acquires it before withdrawing it.
+        Whichever comes second leaves the operation alone.
         """
         try:
             del self._unacquired  # atomic: only one of two threads succeeds
@@ -339,7 +339,7 @@ class PendingBatch:
     """
 
     number: int
-    """Unique within the engine, and increasing. Older batches are sent first."""
+    """Unique within the batcher, and increasing. Older batches are sent first."""
     kind: OperationKind
     operations: list[Operation]
     last_deadline_ms: int

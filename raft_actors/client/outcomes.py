@@ -1,8 +1,8 @@
-"""Helpers of the client's engine (engine.py): the bytes of a call and of its answer, and the error for each failure.
+"""Helpers of the client's batcher (batcher.py): the bytes of a call and of its answer, and the error for each failure.
 
 For example, a put's deadline passes. `deadline_passed` returns `Timeout` with the outcome "unknown" if an attempt may
-have reached the log, and `NoQuorum` or `Overloaded` with "not_done" if none can have. The engine decides when a call is
-made and when an operation ends.
+have reached the log, and `NoQuorum` or `Overloaded` with "not_done" if none can have. The batcher decides when a call
+is made and when an operation ends.
 
 A rejection by the state machine, such as a version mismatch, is not built here: it arrives as an ordinary result.
 """

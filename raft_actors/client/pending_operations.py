@@ -1,8 +1,8 @@
 """A client's send queue: the operations that wait to be sent, the batches that need a retry, and the calls in flight.
 
-For example, 100 puts arrive while a call is in flight. They wait here, until the client's engine (engine.py) calls
-`cut`, which takes them out as the next *batch*: the operations that travel in one call. The engine keeps one such queue
-for writes, one for linearizable reads, and so on.
+For example, 100 puts arrive while a call is in flight. They wait here, until the client's batcher (batcher.py) calls
+`cut`, which takes them out as the next *batch*: the operations that travel in one call. The batcher keeps one such
+queue for writes, one for linearizable reads, and so on.
 
 A write's *class* says how full a disk may be before the write is rejected. A batch holds one class only, so that a
 delete is not rejected together with a put.

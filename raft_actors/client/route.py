@@ -165,7 +165,7 @@ class Route:
 
 
 class TimeoutEstimator:
-    """Estimates the timeout from the response times of all servers, as TCP does (RFC 6298). The engine leaves out
+    """Estimates the timeout from the response times of all servers, as TCP does (RFC 6298). The batcher leaves out
     flushes and `Unknown` answers, whose times say how long the server has waited for something else."""
 
     def __init__(self, limits: ClientLimits) -> None:

@@ -4,37 +4,37 @@ All clients of one group in one process share a `GroupClient`, and therefore one
 batches. Sharing a session is safe, because a session only serves to tell commands apart, and all sequence numbers are
 assigned in one place.
 
-A calling thread encodes its operation and queues it. Only the sender thread touches the engine, so Ctrl-C cannot
-corrupt the engine's state.
+A calling thread encodes its operation and queues it. Only the sender thread touches the batcher, so Ctrl-C cannot
+corrupt the batcher's state.
 
-The *engine* (engine.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
+The *batcher* (batcher.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
 An operation normally passes through these steps:
 
 1. The calling thread counts the operation against the limits of its `_Pool`, and appends it to the *inbox*, the queue
    of all messages for the sender thread (`_enqueue`).
-2. The sender thread wakes up, passes the inbox to the engine, and begins the calls that the engine returns (`_step`).
+2. The sender thread wakes up, passes the inbox to the batcher, and begins the calls that the batcher returns (`_step`).
 3. The thread that receives an answer puts the answer into the inbox too (`_answered`).
-4. The sender thread passes the answer to the engine, and completes the operation's future (`_deliver_ended`).
+4. The sender thread passes the answer to the batcher, and completes the operation's future (`_deliver_ended`).
 
 On the *fast path* (direct.py), a blocking caller makes the first attempt itself, while the sender thread sleeps:
 
-1. The sender thread opens the fast path before it sleeps, if the engine is idle (`_begin_sleep`).
+1. The sender thread opens the fast path before it sleeps, if the batcher is idle (`_begin_sleep`).
 2. The caller takes the fast path, which serves one caller at a time (`begin_direct`). If it cannot, the operation goes
    the normal way.
 3. The caller sends the attempt on a socket, and waits for the answer (`_exchange`). If there is no socket, the sender
-   thread makes the call on the caller's behalf, without the engine.
-4. Whenever the sender thread ends its sleep, it *recalls* the fast path: it closes the fast path, and the engine takes
+   thread makes the call on the caller's behalf, without the batcher.
+4. Whenever the sender thread ends its sleep, it *recalls* the fast path: it closes the fast path, and the batcher takes
    over the operation of a caller that is between steps 2 and 5 (`_recall`).
 5. The attempt ends in one of these ways (`_attempt` in the caller, `_take_over` in the sender thread):
 
    a. The answer is a success, and no recall came first. The caller frees the fast path and completes its own future.
-      The engine never sees the operation. This is the usual ending.
+      The batcher never sees the operation. This is the usual ending.
    b. As in (a), but Ctrl-C interrupts the caller after it has freed the fast path. The sender thread completes the
       future.
-   c. A recall came before the caller began to send. The caller sends nothing, and the engine sends the operation.
+   c. A recall came before the caller began to send. The caller sends nothing, and the batcher sends the operation.
    d. Anything else: a rejection, no answer in time, Ctrl-C, or a recall during the call. The caller puts the answer, if
-      any, into the inbox (`_HandedOver`), which ends the sender thread's sleep. The engine treats the attempt as a call
-      of its own, and completes or retries the operation. If no `_HandedOver` ever comes, that call times out.
+      any, into the inbox (`_HandedOver`), which ends the sender thread's sleep. The batcher treats the attempt as a
+      call of its own, and completes or retries the operation. If no `_HandedOver` ever comes, that call times out.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 from raft_actors.checks import DAY_S, TIMEOUT
 from raft_actors.client import outcomes
+from raft_actors.client.batcher import Batcher
 from raft_actors.client.direct import DirectAttempt, FastPath
-from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.generations import Generations
 from raft_actors.client.limits import ClientLimits
@@ -162,7 +162,7 @@ class _Answered:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """A single call to one server that bypasses the engine (`GroupClient.call`)."""
+    """A single call to one server that bypasses the batcher (`GroupClient.call`)."""
 
     member_id: MemberId
     method: str
@@ -184,7 +184,7 @@ class _HandedOver:
 
 @dataclass(frozen=True, slots=True)
 class _Withdrawn:
-    """An operation that its caller has cancelled before the engine put it into a batch."""
+    """An operation that its caller has cancelled before the batcher put it into a batch."""
 
     operation: Operation
 
@@ -245,7 +245,7 @@ class GroupClient:
         self._limits = limits or ClientLimits()
         self.runtime: Final = runtime
         rng = random.Random(runtime.rng.getrandbits(64))
-        self._engine = ClientEngine(self._limits, rng, partial(_draw_client_id, runtime))
+        self._batcher = Batcher(self._limits, rng, partial(_draw_client_id, runtime))
         self._inbox: deque[_Message] = deque()
         self._waking_loops: set[asyncio.AbstractEventLoop] = set()
         """Event loops that will wake the sender after their current iteration, so that its operations share a batch."""
@@ -256,12 +256,12 @@ class GroupClient:
         self._begun_bytes = self._over_bytes = 0
         """Like the two counters of a `_Pool`, with the same writers, but for the bytes of all pools together."""
         self._arrived: list[Operation] = []
-        """Operations on their way from the inbox to the engine."""
+        """Operations on their way from the inbox to the batcher."""
         self._delivering: list[EndedOperations] = []
         """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
         self._fast_path: FastPath | None = None
-        """Set while the sender sleeps and the engine is idle."""
+        """Set while the sender sleeps and the batcher is idle."""
         self._sleep_until_ms = 0
         self.closed = False
         """Whether every further operation ends as `ClientClosed`."""
@@ -274,7 +274,7 @@ class GroupClient:
     @property
     def generations(self) -> Generations:
         """What the next flush depends on. Only for use before the first operation, and after `close`."""
-        return self._engine.generations
+        return self._batcher.generations
 
     @property
     def is_own_thread(self) -> bool:
@@ -447,7 +447,8 @@ class GroupClient:
         return outcomes.too_many(f"{full.count_max} {full.name}")
 
     def _withdraw(self, operation: Operation) -> bool:
-        """Withdraw the operation and free its capacity at once. Returns False if the engine has already acquired it."""
+        """Withdraw the operation and free its capacity at once. Returns False if the batcher has already acquired
+        it."""
         if not operation.try_acquire():
             return False
         if operation.outcome is None and operation.try_free_capacity():  # else it was rejected or has timed out
@@ -490,7 +491,7 @@ class GroupClient:
     def _run_once(self) -> float | None:
         """Does what the sender was woken for. Returns the seconds that it may sleep; None if it has stopped."""
         try:
-            # A `_Call` bypasses the engine, so the fast path stays open for it. A fast-path caller without a socket
+            # A `_Call` bypasses the batcher, so the fast path stays open for it. A fast-path caller without a socket
             # sends its attempt in this way. Every other wake-up ends the sleep.
             if self._fast_path is not None and self._inbox and isinstance(call := self._inbox[0], _Call):
                 self._inbox.popleft()
@@ -503,7 +504,7 @@ class GroupClient:
                     self._begin_sleep()
             if not self.closed:
                 return max(0, self._sleep_until_ms - self.runtime.now_ms()) / 1000
-            self._engine.close()
+            self._batcher.close()
             self._deliver_ended()
         except BaseException as failure:  # any exception: callers must not be left waiting for a dead thread
             self._stop(failure)
@@ -515,9 +516,9 @@ class GroupClient:
         self._recall()
         self.closed = True
         # If the sender failed, operations may be left in three places: half delivered, between the inbox and the
-        # engine, or in the engine. After an orderly close, all three are empty.
+        # batcher, or in the batcher. After an orderly close, all three are empty.
         delivering = [operation for ended in self._delivering for operation in ended.results]
-        for operation in (*delivering, *self._arrived, *self._engine.unfinished()):
+        for operation in (*delivering, *self._arrived, *self._batcher.unfinished()):
             if operation.outcome is None:
                 failed = ClientClosed(
                     "the client's sender thread failed, so the operation may have happened or not: see this process's "
@@ -542,26 +543,26 @@ class GroupClient:
         self._waking_loops.clear()  # else a loop that lost its wake-up callback would never schedule another
         self._receive()
         now_ms = self.runtime.now_ms()
-        if self._engine.set_members(self.servers.members()):
+        if self._batcher.set_members(self.servers.members()):
             self.servers.request_refresh()
-        self._engine.hung_call = None if self._hung_calls is None else self._hung_calls.latest
-        self._engine.tick(now_ms)
-        if self._hung_calls is not None and self._engine.awaits_silent_server:
+        self._batcher.hung_call = None if self._hung_calls is None else self._hung_calls.latest
+        self._batcher.tick(now_ms)
+        if self._hung_calls is not None and self._batcher.awaits_silent_server:
             self._hung_calls.want(self.servers.members())
         self._deliver_ended()  # first, so that these callers' next operations can join the next call
-        for call in self._engine.next_calls(now_ms):
+        for call in self._batcher.next_calls(now_ms):
             done = partial(self._answered, call.number)
             operations = 0 if call.batch is None else len(call.batch.operations)
             if not self.servers.begin(call.member_id, call.kind.method, call.data, done, operations):
-                self._engine.not_sent(call.number, now_ms)
+                self._batcher.not_sent(call.number, now_ms)
         self._deliver_ended()
 
     def _begin_sleep(self) -> None:
-        """Plan a sleep until the engine has something to do, and open the fast path for that time."""
+        """Plan a sleep until the batcher has something to do, and open the fast path for that time."""
         now_ms = self.runtime.now_ms()
-        tick_ms, idle_until_ms = self._engine.next_tick_ms(now_ms), now_ms + round(IDLE_S * 1000)
+        tick_ms, idle_until_ms = self._batcher.next_tick_ms(now_ms), now_ms + round(IDLE_S * 1000)
         self._sleep_until_ms = idle_until_ms if tick_ms is None else min(idle_until_ms, tick_ms)
-        self._fast_path = self._engine.open_fast_path(now_ms)
+        self._fast_path = self._batcher.open_fast_path(now_ms)
 
     def _recall(self) -> None:
         """Close the fast path, before the inbox is emptied.
@@ -570,7 +571,7 @@ class GroupClient:
         while A is in the inbox. If the fast path were still open once A has left the inbox, B could overtake A.
         """
         fast_path, self._fast_path = self._fast_path, None
-        if fast_path is not None and (operation := self._engine.recall(fast_path)) is not None:
+        if fast_path is not None and (operation := self._batcher.recall(fast_path)) is not None:
             self._count_over((operation,), -1)  # the operation uses capacity from now on
 
     def _begin_call(self, call: _Call) -> None:
@@ -581,15 +582,15 @@ class GroupClient:
         """Finish a fast-path attempt that its caller has handed over. The fast path was recalled before this.
 
         The recall has given the attempt a call number only in ending (d) of the module's docstring. In ending (c), the
-        engine has queued the operation as unsent, and nothing is left to do here.
+        batcher has queued the operation as unsent, and nothing is left to do here.
         """
         if attempt.call_number is None:
             if attempt.ended is not None:  # ending (b)
                 self._deliver(attempt.ended.results, attempt.ended.report)
         elif isinstance(answer, NotSent):
-            self._engine.not_sent(attempt.call_number, self.runtime.now_ms())
+            self._batcher.not_sent(attempt.call_number, self.runtime.now_ms())
         else:
-            self._engine.answered(attempt.call_number, answer, self.runtime.now_ms())
+            self._batcher.answered(attempt.call_number, answer, self.runtime.now_ms())
 
     def _receive(self) -> None:
         """Take the messages queued so far, to be batched together. Taking later ones too could starve sending."""
@@ -602,7 +603,7 @@ class GroupClient:
                 continue
             match message:
                 case _Answered():
-                    self._engine.answered(message.call_number, message.data, self.runtime.now_ms())
+                    self._batcher.answered(message.call_number, message.data, self.runtime.now_ms())
                 case _Call():
                     self._begin_call(message)
                 case _HandedOver():
@@ -611,14 +612,14 @@ class GroupClient:
                     withdrawn.append(message.operation)
                 case _Close():
                     closes = True
-        self._engine.begin(self._arrived)
+        self._batcher.begin(self._arrived)
         self._arrived = []
         if withdrawn:
-            self._engine.withdraw(withdrawn)
+            self._batcher.withdraw(withdrawn)
         self.closed = closes  # last: from then on other threads may empty the inbox
 
     def _deliver_ended(self) -> None:
-        self._delivering = self._engine.take_ended()
+        self._delivering = self._batcher.take_ended()
         for ended in self._delivering:
             if not_withdrawn := [operation for operation in ended.results if operation.try_free_capacity()]:
                 self._count_over(not_withdrawn)

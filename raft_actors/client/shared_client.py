@@ -1,12 +1,12 @@
 """Shares one `GroupClient` among all clients of the same group in a process.
 
 A `GroupClient` (sender.py) owns a sender thread and a session, so sharing it saves threads and makes batches larger.
-This module calls the shared object a *caller*. `SharedClient` is a counted reference to it, and `Requester` adds one
+`SharedClient` is a counted reference to it, and `Requester` adds one
 client's default timeout and recording.
 
 Two processes must never share a session, because they would use the same sequence numbers for different commands. So a
-forked child starts without callers, and a `SharedClient` creates a new caller in the child if Ray is usable there
-(network/actors.py). A pickled client does not contain its caller.
+forked child starts without group clients, and a `SharedClient` creates a new group client in the child if Ray is usable
+there (network/actors.py). A pickled client does not contain its group client.
 """
 
 from __future__ import annotations
@@ -42,24 +42,25 @@ WAIT_GRACE_S: Final = 5.0
 
 @dataclass(slots=True)
 class _Entry:
-    """A caller, and how many clients share it."""
+    """A group client, and how many clients share it."""
 
-    caller: GroupClient
+    group_client: GroupClient
     users: int
 
 
 class _Process:
-    """The callers of one process. A forked child gets a new instance, because the inherited lock may be held by a
+    """The group clients of one process. A forked child gets a new instance, because the inherited lock may be held by a
     thread that does not exist in the child."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         """Reentrant, for the same reason as the lock of a `GroupClient`."""
         self.entries: dict[tuple[str, Hashable], _Entry] = {}
-        """The callers, by group and sharing key."""
+        """The group clients, by group and sharing key."""
         self.unflushed: dict[tuple[str, Hashable], Generations] = {}
-        """For each caller that `end_clients` closed with `keep_unflushed`: its record of unflushed writes
-        (generations.py). The caller's replacement inherits the record, so that the next flush covers those writes."""
+        """For each group client that `end_clients` closed with `keep_unflushed`: its record of unflushed writes
+        (generations.py). The group client's replacement inherits the record, so that the next flush covers those
+        writes."""
 
 
 _process = _Process()
@@ -67,26 +68,27 @@ _exit_hooks: Final[list[Callable[[], None]]] = []
 
 
 class SharedClient:
-    """A reference to this process's caller of one group, which is created on first use. Thread-safe and fork-safe."""
+    """A reference to this process's group client of one group, which is created on first use. Thread-safe and
+    fork-safe."""
 
     def __init__(self, group: str, make: Callable[[], GroupClient], sharing_key: Hashable = None) -> None:
-        """`make` is called if this process has no caller of the group yet; `get` passes on its exceptions.
+        """`make` is called if this process has no group client of the group yet; `get` passes on its exceptions.
 
-        sharing_key: only clients with the same key share a caller. Usually None. With fault injection it is the
+        sharing_key: only clients with the same key share a group client. Usually None. With fault injection it is the
         client's label, and the fault injector treats the clients with one label as one node. Each simulated process
         has its runtime as its key.
         """
         self._key = group, sharing_key
         self._make = make
         self._held: tuple[_Process, GroupClient] | None = None
-        """The caller that counts this client as a user, and the `_Process` that the caller belongs to. None before the
-        first `get`, and after `close`."""
+        """The group client that counts this client as a user, and the `_Process` that the group client belongs to. None
+        before the first `get`, and after `close`."""
         self._closed = False
         self.require_usable: Callable[[], None] = lambda: None
-        """Called each time that this client needs another caller, and may raise to prevent that."""
+        """Called each time that this client needs another group client, and may raise to prevent that."""
 
     def get(self) -> GroupClient:
-        """Returns the caller. Raises `ClientClosed` after `close`, and what `require_usable` and `make` raise."""
+        """Returns the group client. Raises `ClientClosed` after `close`, and what `require_usable` and `make` raise."""
         if (present := self._present()) is not None:
             return present
         with _process.lock:
@@ -96,15 +98,15 @@ class SharedClient:
                 return present
             self.require_usable()
             entry = _process.entries.get(self._key)
-            if entry is None or entry.caller.closed:
-                caller = self._make()
+            if entry is None or entry.group_client.closed:
+                group_client = self._make()
                 if (earlier := _process.unflushed.get(self._key)) is not None:
-                    caller.generations.inherit(earlier)
-                    _process.unflushed[self._key] = caller.generations
-                entry = _process.entries[self._key] = _Entry(caller, 0)
+                    group_client.generations.inherit(earlier)
+                    _process.unflushed[self._key] = group_client.generations
+                entry = _process.entries[self._key] = _Entry(group_client, 0)
             entry.users += 1
-            self._held = _process, entry.caller
-            return entry.caller
+            self._held = _process, entry.group_client
+            return entry.group_client
 
     def explained(self, failure: OperationError) -> OperationError:
         """Returns `HeadUnreachable` if a lost head node explains `failure`, and else `failure`. For a wait that ends
@@ -113,39 +115,39 @@ class SharedClient:
         return failure if present is None else present.explained(failure)
 
     def _present(self) -> GroupClient | None:
-        """Returns the caller that this client holds; None if there is none, it is closed, or it is from before a
+        """Returns the group client that this client holds; None if there is none, it is closed, or it is from before a
         fork."""
         held = self._held
         if held is None:
             return None
-        process, caller = held
-        return caller if process is _process and not caller.closed else None
+        process, group_client = held
+        return group_client if process is _process and not group_client.closed else None
 
     def close(self) -> None:
-        """Release the caller. Its last user closes it, which ends all operations in flight."""
+        """Release the group client. Its last user closes it, which ends all operations in flight."""
         with _process.lock:
             held, self._held, self._closed = self._held, None, True
             if held is None:
                 return
-            process, caller = held
-            if process is not _process:  # the caller belongs to the parent of this forked process
+            process, group_client = held
+            if process is not _process:  # the group client belongs to the parent of this forked process
                 return
             entry = _process.entries.get(self._key)
-            if entry is None or entry.caller is not caller:  # the caller was closed for all its users
+            if entry is None or entry.group_client is not group_client:  # the group client was closed for all its users
                 return
             entry.users -= 1
             if entry.users > 0:
                 return
             del _process.entries[self._key]
-        caller.close()
+        group_client.close()
 
 
-def shared_caller(
+def share_client(
     group: str, *, faults: bool, records: Records, likely_leader: int | None, has_user_class: bool = False
 ) -> SharedClient:
     """Returns a `SharedClient` that calls the group through Ray.
 
-    With fault injection, each label gets its own caller, so that the injector can partition it off like a node.
+    With fault injection, each label gets its own group client, so that the injector can partition it off like a node.
     """
     name = (faults and records.label) or client_name()
     calls = CallRecords(name, records.recorder)
@@ -154,7 +156,7 @@ def shared_caller(
         servers = RayServers(group, calls, client.subscribe(group, name) if faults else DIRECT, likely_leader)
         if not has_user_class:
             return GroupClient(group, servers)
-        from raft_actors.client.hung_calls import HungCalls  # noqa: PLC0415 - the store's callers do not need it
+        from raft_actors.client.hung_calls import HungCalls  # noqa: PLC0415 - the store's clients do not need it
 
         return GroupClient(group, servers, hung_calls=HungCalls(group))
 
@@ -180,13 +182,13 @@ class Requester:
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
-        caller, timeout_s, record = self._prepare(request, timeout_s)
-        return caller.begin(request, timeout_s, record)
+        group_client, timeout_s, record = self._prepare(request, timeout_s)
+        return group_client.begin(request, timeout_s, record)
 
     def submit_direct(self, request: Request[T], timeout_s: float | UseDefault | None) -> DecodedFuture[T]:
         """Like `submit`, for a thread that calls the future's `attempt` next, and then blocks for its result."""
-        caller, timeout_s, record = self._prepare(request, timeout_s)
-        return caller.begin_direct(request, timeout_s, record)
+        group_client, timeout_s, record = self._prepare(request, timeout_s)
+        return group_client.begin_direct(request, timeout_s, record)
 
     def wait(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
         """Like `submit`, but blocks for the result."""
@@ -199,8 +201,8 @@ class Requester:
 
     def perform(self, request: Request[T], timeout_s: float | UseDefault | None) -> Coroutine[Any, Any, T]:
         """Like `submit`, to be awaited at once; the coroutine decodes the result."""
-        caller, timeout_s, record = self._prepare(request, timeout_s)
-        return caller.perform(request, timeout_s, record)
+        group_client, timeout_s, record = self._prepare(request, timeout_s)
+        return group_client.perform(request, timeout_s, record)
 
     def close(self) -> None:
         self.shared.close()
@@ -213,53 +215,58 @@ class Requester:
             timeout_s = self.timeout_s
         elif timeout_s is None:
             timeout_s = math.inf
-        caller = self.shared.get()
+        group_client = self.shared.get()
         if not self.records.recorder.enabled:
-            return caller, timeout_s, None
+            return group_client, timeout_s, None
         TIMEOUT("timeout_s", timeout_s)  # before numbering the record: a gap in the numbers looks like a lost record
-        return caller, timeout_s, self.records.begin(request.op, request.asked, request.measure)
+        return group_client, timeout_s, self.records.begin(request.op, request.asked, request.measure)
 
 
 def end_clients(group: str, *, keep_unflushed: bool = False) -> None:
-    """Close the callers of a group that has stopped. A new group of that name has other servers and sessions.
+    """Close the group clients of a group that has stopped. A new group of that name has other servers and sessions.
 
-    keep_unflushed: the next flush must still cover the writes of these callers. A recovery sets this when it stops the
-    group.
+    keep_unflushed: the next flush must still cover the writes of these group clients. A recovery sets this when it
+    stops the group.
     """
     with _process.lock:
-        callers = {key: entry.caller for key, entry in _process.entries.items() if key[0] == group}
+        group_clients = {key: entry.group_client for key, entry in _process.entries.items() if key[0] == group}
         if keep_unflushed:
-            _process.unflushed |= {key: caller.generations for key, caller in callers.items() if not caller.closed}
+            _process.unflushed |= {
+                key: group_client.generations for key, group_client in group_clients.items() if not group_client.closed
+            }
         else:
             _process.unflushed = {key: each for key, each in _process.unflushed.items() if key[0] != group}
-    for caller in callers.values():
-        caller.close()
+    for group_client in group_clients.values():
+        group_client.close()
 
 
-def end_caller(group: str, sharing_key: str) -> None:
-    """Close one caller, however many clients share it."""
+def end_client(group: str, sharing_key: str) -> None:
+    """Close one group client, however many clients share it."""
     with _process.lock:
         entry = _process.entries.pop((group, sharing_key), None)
     if entry is not None:
-        entry.caller.close()
+        entry.group_client.close()
 
 
 def close_all() -> None:
-    """Close every caller of this process. Runs at exit, where a thread in mid-call would delay Ray's shutdown."""
+    """Close every group client of this process. Runs at exit, where a thread in mid-call would delay Ray's shutdown."""
     with _process.lock:
         entries, _process.entries = list(_process.entries.values()), {}
     for entry in entries:
-        if not entry.caller.runtime.is_simulated:  # that one has no thread, and only its own simulation may wait for it
-            entry.caller.close()
+        if (
+            not entry.group_client.runtime.is_simulated
+        ):  # that one has no thread, and only its own simulation may wait for it
+            entry.group_client.close()
 
 
 def before_exit(hook: Callable[[], None]) -> None:
-    """Run `hook` at exit, while the callers still work. With `atexit` that would depend on the order of imports."""
+    """Run `hook` at exit, while the group clients still work. With `atexit` that would depend on the order of
+    imports."""
     _exit_hooks.append(hook)
 
 
 def close_at_exit() -> None:
-    """Run the hooks of `before_exit`, each once, and end every caller."""
+    """Run the hooks of `before_exit`, each once, and end every group client."""
     try:
         while _exit_hooks:
             _exit_hooks.pop()()

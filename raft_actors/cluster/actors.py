@@ -30,7 +30,7 @@ import ray.util
 from ray import cloudpickle
 from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 
-from raft_actors.application.actor import ServerRow, application_actor_options
+from raft_actors.application.actor import ServerRow, server_actor_options
 from raft_actors.application.settings import HostLimits
 from raft_actors.cluster import release
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
@@ -429,7 +429,7 @@ class Actors:
             pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {**with_packages(with_priority_if_needed(application_actor_options(server))), **pin}
+            actor_options = {**with_packages(with_priority_if_needed(server_actor_options(server))), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(
                 self._application, actor_options, options.release_key, group, member_id, options.machine, limits

@@ -2,7 +2,7 @@
 Algorithm", cited as Raft §; Ongaro, "Consensus: Bridging Theory and Practice", cited as dissertation §).
 
 The core is a pure state machine, like etcd's Raft library: it uses no clock, random numbers, thread, file, socket or
-Ray. The *shell* is the code that drives it (raft_actors/peer/): the shell feeds in events, which carry the time, and
+Ray. The peer is the code that drives it (raft_actors/peer/): the peer feeds in events, which carry the time, and
 performs the effects. A *peer* is one Raft node. Its *directory id* identifies its disk, and votes are counted by it.
 
 The contract. `step.step(state, event)` is the entry point; no other code writes to a `State`. It never blocks, and

@@ -1,6 +1,6 @@
 """The outputs of the Raft core: one frozen class per action, such as "write to disk" or "send this message".
 
-`step` returns a list of these *effects*, and the *shell* (raft_actors/peer/effect_runner.py) performs them.
+`step` returns a list of these *effects*, and the peer (raft_actors/peer/effect_runner.py) performs them.
 
 The ordering promise. Effects begin in list order. `Persist` is asynchronous: the disk works on writes in the order of
 their `seq` and reports `Durable(seq)`. An effect with a field `after` must not leave before write `after` is durable;
@@ -86,7 +86,7 @@ class SendReply:
 class Compact:
     """Delete the entries up to and including `to`, the index of a durable snapshot, and older snapshots.
 
-    The disk does this in order with the writes, so the entries to delete are already written. An application that has
+    The disk does this in order with the writes, so the entries to delete are already written. A server that has
     not applied up to `to` can no longer continue from the log, and restores the newest snapshot.
     """
 
@@ -100,7 +100,7 @@ class FetchSnapshot:
     Repeats with every heartbeat until the snapshot is stored or a new leader offers another; one fetch runs at a time.
     The file must not get its name before write `after` is durable: a peer that restarts from a snapshot must know the
     term in which it was committed, or it would accept a leader of an earlier term. Likewise, a snapshot of our own
-    application waits for the newest write issued when it is taken.
+    server waits for the newest write issued when it is taken.
     """
 
     source: MemberId
@@ -112,14 +112,14 @@ class FetchSnapshot:
 class StateReplaced:
     """The log was reset to this snapshot, which is durable here.
 
-    For information only: an application that lags finds the log's start gone and restores the snapshot (`Compact`).
+    For information only: a server that lags finds the log's start gone and restores the snapshot (`Compact`).
     """
 
     snapshot: SnapshotMeta
 
 
 class DropReason(Enum):
-    """Why a message from outside was not obeyed. Counted by the shell under these names."""
+    """Why a message from outside was not obeyed. Counted by the peer under these names."""
 
     FOREIGN_CLUSTER = "foreign_cluster"
     WRONG_ADDRESSEE = "wrong_addressee"
@@ -143,7 +143,7 @@ class DropRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dropped:
-    """A reply or a restart announcement (hello) was ignored. The shell only counts this."""
+    """A reply or a restart announcement (hello) was ignored. The peer only counts this."""
 
     sender: MemberId
     reason: DropReason
@@ -179,7 +179,7 @@ class RoleChanged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitAdvanced:
-    """Entries up to `commit_index` are committed; the shell may apply them (Raft §5.3)."""
+    """Entries up to `commit_index` are committed; the peer may apply them (Raft §5.3)."""
 
     commit_index: LogIndex
 

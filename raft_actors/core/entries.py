@@ -193,7 +193,7 @@ class Genesis:
 class SnapshotMeta:
     """What a snapshot stands for: all entries up to and including `last` (Raft §7, Fig. 13; dissertation §5.1).
 
-    The state itself is the application's. All of it was committed when the snapshot was taken.
+    The state itself is the server's. All of it was committed when the snapshot was taken.
     """
 
     last: EntryId

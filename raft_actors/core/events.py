@@ -1,7 +1,7 @@
 """The inputs of the Raft core: one frozen class per event, such as a received message, a timeout or a finished write.
 
-The *shell* (raft_actors/peer/) creates events and passes them to `step`, which answers with effects (effects.py). A
-member's *server*, or application, is the separate process that holds its state machine.
+The peer (raft_actors/peer/) creates events and passes them to `step`, which answers with effects (effects.py). A
+member's *server*, or server, is the separate process that holds its state machine.
 
 `now_ms` is the peer's own monotonic clock, in milliseconds; only differences of it mean anything.
 """
@@ -161,7 +161,7 @@ class IncarnationEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepDownRequested:
-    """The shell wants this leader to stop leading, for example because its application has been away for too long."""
+    """The peer wants this leader to stop leading, for example because its server has been away for too long."""
 
     now_ms: int
     why: str
@@ -171,7 +171,7 @@ class StepDownRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotStored:
-    """A snapshot is durable in a local file, either taken from our own application or fetched from a leader.
+    """A snapshot is durable in a local file, either taken from our own server or fetched from a leader.
 
     Storing may take long, so the core decides what the snapshot means only when this event arrives.
     """
@@ -182,7 +182,7 @@ class SnapshotStored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseRequested:
-    """The application has applied all that the newest snapshot covers, so memory need not hold those entries."""
+    """The server has applied all that the newest snapshot covers, so memory need not hold those entries."""
 
     now_ms: int
 

@@ -1,7 +1,7 @@
 """Snapshots: offers, installation, and log compaction (Raft §7, Fig. 13; dissertation §5).
 
 step.py calls this file when InstallSnapshot arrives, and when a snapshot has become durable. The core sees only a
-snapshot's metadata; the *shell* (raft_actors/peer/) takes, fetches and writes the data.
+snapshot's metadata; the peer (raft_actors/peer/) takes, fetches and writes the data.
 
 The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
 is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer
@@ -44,7 +44,7 @@ from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role
 def handle_install_snapshot(
     state: State, envelope: Envelope, request: InstallSnapshot, now_ms: int, out: list[Effect]
 ) -> InstallSnapshotReply | DropReason:
-    """Raft Fig. 13, receiver implementation; the shell handles the chunks of steps 2 to 5."""
+    """Raft Fig. 13, receiver implementation; the peer handles the chunks of steps 2 to 5."""
     drop_reason = _drop_reason(state, envelope, request)
     if drop_reason is not None:
         return drop_reason
@@ -93,13 +93,13 @@ def _drop_reason(state: State, envelope: Envelope, request: InstallSnapshot) -> 
     return None
 
 
-# -- a snapshot of our own application -------------------------------------------------------------------------------
+# -- a snapshot of our own server ------------------------------------------------------------------------------------
 
 
 def snapshot_of(state: State, last: EntryId) -> SnapshotMeta | None:
     """Returns the metadata of a snapshot up to `last`; None if that entry is not committed here or no longer held.
 
-    A restarted peer may know less than its application: the applied entries are committed, but its log may lack them.
+    A restarted peer may know less than its server: the applied entries are committed, but its log may lack them.
     """
     if not 0 < last.index <= state.commit_index or not state.log.matches(last):
         return None

@@ -1,6 +1,6 @@
 """The core's basic types: identities, terms and log positions, and the few settings that its rules need.
 
-A *group* is one Raft cluster. The *shell* is the code that drives the core and does its I/O (raft_actors/peer/).
+A *group* is one Raft cluster. The peer is the code that drives the core and does its I/O (raft_actors/peer/).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RpcId = NewType("RpcId", int)
 """Number that a sender gives to one of its requests; never reused within an incarnation."""
 
 RequestId = NewType("RequestId", int)
-"""Number that the shell gives to one received request, so that its one reply finds the way back."""
+"""Number that the peer gives to one received request, so that its one reply finds the way back."""
 
 DIRECTORY_ID_BYTES: Final = 16
 

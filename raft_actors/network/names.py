@@ -48,7 +48,7 @@ def peer_name(group: str, member_id: MemberId) -> str:
 
 
 def server_name(group: str, member_id: MemberId) -> str:
-    """Actor name of the application beside a peer; for the key-value store, its server."""
+    """Actor name of the server beside a peer; for the key-value store, its server."""
     return f"raft:{group}:server:{member_id}"
 
 

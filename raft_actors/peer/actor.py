@@ -6,7 +6,7 @@ For example, a candidate calls `request_vote`:
 2. The engine calls the pure Raft core, in which `handle_request_vote` (core/election.py) decides.
 3. The engine holds the reply back until the vote is on disk. `request_vote` then returns the reply.
 
-The other methods serve the member's *application* (the actor with the state machine), the *keeper* (the actor that
+The other methods serve the member's *server* (the actor with the state machine), the *keeper* (the actor that
 supervises the group) and operators. Some are named after those of Ruaft, the Rust library that this project re-creates.
 """
 
@@ -33,7 +33,7 @@ from raft_actors.network.actors import detached
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
-from raft_actors.peer.delivery.listener import ApplicationListener
+from raft_actors.peer.delivery.listener import ServerListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.event_journal import PeerEvent
@@ -95,7 +95,7 @@ class RayPeer(Peer):
         """Returns a snapshot slice (protocol/slices.py) and its bytes or a reference to them; None if the snapshot is
         gone.
 
-        Lagging peers and the co-located application call this.
+        Lagging peers and the co-located server call this.
         """
         found = super().read_snapshot(request)
         if found is not None and found[0].size > INLINE_BYTES_MAX:  # `found` is the slice and its bytes
@@ -109,7 +109,7 @@ class RayPeer(Peer):
 
     @ray.method(concurrency_group="snapshots")
     def take_slice(self, job: int, head: bytes, reference: list[Any]) -> None:
-        """Receive a slice of state that this peer requested from its co-located application. `head` is the encoded
+        """Receive a slice of state that this peer requested from its co-located server. `head` is the encoded
         `Slice`, and `reference` points to its bytes in Ray's object store."""
         data, runtime = shared(reference, GET_TIMEOUT_S), self.runtime
         if runtime is None:
@@ -177,7 +177,7 @@ class RayPeer(Peer):
         return {**super().describe(), **_process_row(self._options)}
 
     def socket_address(self) -> str:
-        """Returns where this peer listens for its application, which asks only if the usual address fails."""
+        """Returns where this peer listens for its server, which asks only if the usual address fails."""
         return self._listener.address
 
     def status(self) -> OwnRow:
@@ -225,7 +225,7 @@ class RayPeer(Peer):
         environment = NodeEnvironment(options, records, retried)
         super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
         address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
-        self._listener = ApplicationListener(address, self.running, retried)
+        self._listener = ServerListener(address, self.running, retried)
 
     def __repr__(self) -> str:
         return f"RaftPeer({self._member})"

@@ -2,14 +2,14 @@
 
 The engine passes each event to `core.step`, and hands the resulting effects to `Ports` (environment.py), which does the
 I/O. It adds what the core leaves out: timers, limits on open calls, snapshots, free disk space, and the delivery of
-committed entries to the *application*, the process with the state machine.
+committed entries to the *server*, the process with the state machine.
 
 For example, an AppendEntries arrives at `handle`. The core returns the effects `Persist` and `SendReply`. `_perform`
 queues the write, and puts the reply into the *outbox*, which holds each message until the write that it depends on is
 durable. The disk later calls `written`, and the outbox releases the reply.
 
 Each added duty has a helper class in a file of its own. The engine passes events to these helpers, and polls them in
-`tick`. The helper `feed` (delivery/feed.py) delivers the entries; `feed.epoch` is None while no application is
+`tick`. The helper `feed` (delivery/feed.py) delivers the entries; `feed.epoch` is None while no server is
 attached.
 
 In production the daemon "engine" calls this class. The simulator calls it directly.
@@ -32,7 +32,7 @@ from raft_actors.core.state import State
 from raft_actors.core.step import step
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, Role, RpcId, WriteClass, WriteSeq
 from raft_actors.peer.archiving.control import ArchiveControl
-from raft_actors.peer.delivery.feed import ApplicationFeed
+from raft_actors.peer.delivery.feed import ServerFeed
 from raft_actors.peer.delivery.state_hash import HashReport, HashWatch
 from raft_actors.peer.disk.capacity import Capacity
 from raft_actors.peer.disk.shrinking import ShrinkPolicy
@@ -112,7 +112,7 @@ class PeerEngine:
             rng, timeout_ms_min=config.election_timeout_ms_min, timeout_ms_max=config.election_timeout_ms_max
         )
         now_ms = clock.now_ms()
-        self.feed = ApplicationFeed(now_ms=now_ms, bytes_max=config.apply_bytes_max)
+        self.feed = ServerFeed(now_ms=now_ms, bytes_max=config.apply_bytes_max)
         self.state_hashes = HashWatch(state, ports)
         # A user's class may write a snapshot that it cannot restore, so its older snapshot stays.
         shrinking = None if has_user_class else ShrinkPolicy(config, now_ms)
@@ -172,10 +172,10 @@ class PeerEngine:
             self._ports.timers_changed()
         if self._check_every_event:
             check_state(self.state, entries_max=EVENT_CHECK_ENTRIES)
-        if self.state.role is Role.LEADER:  # clients wait for the leader's application
-            self._feed_application()
+        if self.state.role is Role.LEADER:  # clients wait for the leader's server
+            self._feed_server()
         elif self.feed.epoch is not None and self.feed.next_index <= self.state.commit_index:
-            self._ports.tick_soon()  # no client waits for a follower's application, so it gets larger batches
+            self._ports.tick_soon()  # no client waits for a follower's server, so it gets larger batches
 
     def propose(self, proposal_id: int, data: bytes, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
@@ -255,9 +255,9 @@ class PeerEngine:
 
     def renew_unreadable_snapshot(self, index: LogIndex, asker: DirectoryId, why: str) -> bool:
         """Renew a snapshot whose file could not be read for `asker`. Returns False if that is impossible, because
-        the application needs this very file. The process must then end."""
-        # A detached application may still have the state in memory, so a member's request is no reason to end.
-        # An application without the state asks for the file itself, under an id that is no member's.
+        the server needs this very file. The process must then end."""
+        # A detached server may still have the state in memory, so a member's request is no reason to end.
+        # A server without the state asks for the file itself, under an id that is no member's.
         if self.feed.epoch is None and not self.state.configurations.in_force.find_directory(asker):
             return False
         self.snapshots.unreadable(index, why)
@@ -280,9 +280,9 @@ class PeerEngine:
         self.handle(events.ReadRequested(now_ms=self._clock.now_ms(), read_id=read_id))
 
     def read(self, read_id: int, request: application_messages.ReadRequest) -> None:
-        """Handle the application's request for a read index or a read lease. Calls `read_ended`, now or later.
+        """Handle the server's request for a read index or a read lease. Calls `read_ended`, now or later.
 
-        Rejects while the state hashes are in doubt. Only the attached application gets a read lease.
+        Rejects while the state hashes are in doubt. Only the attached server gets a read lease.
         """
         if isinstance(request, application_messages.AskReadLease) and self.replays.is_closed(self._clock.now_ms()):
             self._ports.read_ended(read_id, application_messages.Overloaded())  # a read lease is an entry
@@ -348,8 +348,8 @@ class PeerEngine:
             self._ports.apply(probe)
         archive_waits = self.archive is not None and self.archive.awaits_snapshot
         shutdown_waits = self.replays.is_closed(now_ms)  # a new leader's entry would cost the archive another snapshot
-        if (archive_waits or shutdown_waits) and self._has_user_class and self.snapshots.awaits_application:
-            self._leader_health.excuse_application(self.feed.absent_ms(now_ms), now_ms)
+        if (archive_waits or shutdown_waits) and self._has_user_class and self.snapshots.awaits_server:
+            self._leader_health.excuse_server(self.feed.absent_ms(now_ms), now_ms)
         why_not = self._leader_health.why_not(self.state, self.feed.absent_ms(now_ms), now_ms)
         if self.state.role is Role.LEADER and why_not is not None:
             hold_off_ms = HOLD_OFF_TIMEOUTS * self._config.election_timeout_ms_max
@@ -363,7 +363,7 @@ class PeerEngine:
             self._hashes_reported_ms = now_ms
             self.state_hashes.poll(self.feed.last_answer)
         self.invitations.poll(now_ms)
-        self._feed_application()
+        self._feed_server()
         if self.state.log.free_discarded(ENTRIES_FREED_PER_TICK):
             self._ports.tick_soon()
         # Free space, snapshots and the archive.
@@ -382,7 +382,7 @@ class PeerEngine:
         renewal_needs_entry = self.state.role is Role.LEADER and self.snapshots.needs_entry
         if renewal_needs_entry or (self.archive is not None and self.archive.needs_entry):
             self.handle(events.Proposed(now_ms=now_ms, proposal_id=INTERNAL_REQUEST_ID, data=b""))
-        # Memory must keep the entries after this index, for the application and for the upload.
+        # Memory must keep the entries after this index, for the server and for the upload.
         needed_after = self.feed.applied_index
         if self.archive is not None:
             self.archive.poll(now_ms)
@@ -453,15 +453,15 @@ class PeerEngine:
         if (request := self._successor.request(self.state, write_class, size_bytes, now_ms)) is not None:
             self.handle(request)
 
-    # -- the application ----------------------------------------------------------------------------------------------
+    # -- the server ---------------------------------------------------------------------------------------------------
 
     def attach(self, request: application_messages.Attach) -> application_messages.AttachAnswer:
-        """Attach the application under a new epoch.
+        """Attach the server under a new epoch.
 
-        The application resumes at its applied index; entries follow this answer with the next tick. If the log no
+        The server resumes at its applied index; entries follow this answer with the next tick. If the log no
         longer reaches back that far, or it has no state and a snapshot exists, it must restore that and attach again.
         """
-        self.application_gone()
+        self.server_gone()
         if read_lease.is_held(self.state, self._clock.now_ms()):  # its holder may live on, and apply nothing more
             return application_messages.NotReady(why="the read lease of an earlier attachment has yet to end")
         has_our_state = request.cluster_id == self.genesis.cluster_id
@@ -489,10 +489,10 @@ class PeerEngine:
             start_count=self.state.incarnation.start_count,
         )
 
-    def application_gone(self) -> None:
-        """Detach the application after its link is lost; it will attach again under another epoch."""
+    def server_gone(self) -> None:
+        """Detach the server after its link is lost; it will attach again under another epoch."""
         now_ms = self._clock.now_ms()
-        self.snapshots.application_changed(now_ms)
+        self.snapshots.server_changed(now_ms)
         if self.feed.epoch is not None:
             self.feed.detach(now_ms)
             self._ports.note("application", {"attached_at": None})
@@ -505,7 +505,7 @@ class PeerEngine:
             self.dropped["foreign_cluster"] += 1
 
     def applied(self, call_id: int, answer: application_messages.ApplyAnswer | None) -> None:
-        """Handle the application's answer to an apply call; None means that the call failed."""
+        """Handle the server's answer to an apply call; None means that the call failed."""
         now_ms = self._clock.now_ms()
         if answer is None:
             self.feed.lost(call_id, now_ms)
@@ -518,15 +518,15 @@ class PeerEngine:
             self._ports.failed(outcome.describe())
         else:
             self.state_hashes.computed(outcome)
-        if self.state.read_lease_holder is not None:  # our application may hold a read lease
+        if self.state.read_lease_holder is not None:  # our server may hold a read lease
             self.handle(events.HolderApplied(now_ms=now_ms, index=self.feed.applied_index))
-        self._feed_application()
+        self._feed_server()
 
-    def _feed_application(self) -> None:
-        """Send the application the committed entries that it lacks, as far as the feed allows more calls."""
+    def _feed_server(self) -> None:
+        """Send the server the committed entries that it lacks, as far as the feed allows more calls."""
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
-            self.application_gone()  # the entries it needs are compacted, so it must restore a snapshot
-            self._ports.disconnect_application()
+            self.server_gone()  # the entries it needs are compacted, so it must restore a snapshot
+            self._ports.disconnect_server()
         while (call := self.feed.next_call(self.state.log, self.state.commit_index, self._clock.now_ms())) is not None:
             self._ports.apply(call)
 
@@ -570,7 +570,7 @@ class PeerEngine:
             case effects.StateReplaced(snapshot=snapshot):
                 self._ports.note("state_replaced", {"index": snapshot.last.index})
             case effects.CommitAdvanced():
-                pass  # handle() feeds the application after every event
+                pass  # handle() feeds the server after every event
             case effects.ConfigurationChanged(index=index):
                 self._configuration_changed(index)
             case answer if answer.question_id == INTERNAL_REQUEST_ID:

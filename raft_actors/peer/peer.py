@@ -494,10 +494,10 @@ class Peer:
         archive = None if (runtime := self.runtime) is None else runtime.engine.archive
         return b"" if archive is not None and archive.confirms(b"".join(data)) else None
 
-    # -- calls of the application, the keeper and operators ------------------------------------------------------------
+    # -- calls of the server, the keeper and operators -----------------------------------------------------------------
 
     def running(self) -> Runtime | application_messages.NotReady:
-        """Returns the runtime that handles the application's messages, or the reason why it must retry."""
+        """Returns the runtime that handles the server's messages, or the reason why it must retry."""
         if (runtime := self.runtime) is not None and self._status.state is not PeerState.FAILED:
             return runtime
         with self._lock:
@@ -619,7 +619,7 @@ class Peer:
         return None if meta is None else self._status.snapshot_header(meta)
 
     def provenance(self) -> application_messages.Provenance | None:
-        """Returns what a snapshot of the application's state says of its origin; None while that state is in doubt."""
+        """Returns what a snapshot of the server's state says of its origin; None while that state is in doubt."""
         runtime = self.runtime
         if runtime is None or runtime.engine.state_hashes.in_doubt:
             return None

@@ -58,7 +58,7 @@ class ReplayGuard:
     def __init__(self, state: State, snapshots: SnapshotManager) -> None:
         self._state, self._snapshots = state, snapshots
         self.version: int | None = None
-        """The version of the class in the application that attached last; None before that, and for the store."""
+        """The version of the class in the server that attached last; None before that, and for the store."""
         self.closed_until_ms: int | None = None
         """Until when a shutdown has closed the log. The log opens by itself, because the shutdown may be killed."""
         self.final_term: Term | None = None
@@ -66,7 +66,7 @@ class ReplayGuard:
         self._saving_index: LogIndex | None = None
         """The index of the snapshot that the current shutdown has requested."""
         self._refusal: tuple[Stopped, int] | None = None
-        """The application's refusal, and its time."""
+        """The server's refusal, and its time."""
 
     def is_closed(self, now_ms: int) -> bool:
         return self.closed_until_ms is not None and now_ms < self.closed_until_ms

@@ -47,7 +47,7 @@ class PeerState(Enum):
 
 
 def not_running(member_id: MemberId, state: PeerState, error: str | None) -> NotReady:
-    """Returns the answer of a peer in this state to its application, which then retries."""
+    """Returns the answer of a peer in this state to its server, which then retries."""
     why = f"member {member_id} is {state.value}" + (f": {error}" if error else "")
     return NotReady(why=why[:TEXT_CHARS_MAX], has_failed=state is PeerState.FAILED)
 
@@ -138,7 +138,7 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     disk_free_bytes: int
     disk_total_bytes: int
     application: bool
-    """Whether its application is attached."""
+    """Whether its server is attached."""
     reads_waiting: int
     hung_call: str | None
     """Names the method of a user's class that does not return, and its line. The Ray actor adds this field."""

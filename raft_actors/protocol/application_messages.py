@@ -1,17 +1,17 @@
-"""The messages between a member's two processes: the *peer* runs Raft, the *application* holds the state machine.
+"""The messages between a member's two processes: the *peer* runs Raft, the *server* holds the state machine.
 
-Either process can crash alone. The application connects (*attaches*) with a random *epoch*, which identifies the
+Either process can crash alone. The server connects (*attaches*) with a random *epoch*, which identifies the
 connection. From then on it sends proposals and read requests, and the peer sends it committed entries, at most two
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
-    the application sends    the peer sends
+    the server sends    the peer sends
     Attach               ->  Attached, Restore or NotReady
     a proposal           ->  a rejection; or later an Apply or a LeadershipLost that names the proposal's number
     Read, AskReadLease   ->  ReadAt, NotLeader or Overloaded
     Stalled
     Stopped              ->  nothing: the class has refused the snapshot of a Restore, and the peer fails
 
-    the peer sends           the application answers
+    the peer sends           the server answers
     Apply                ->  Applied, Gap, WrongEpoch or Stopped
     AskSlice             ->  a slice, or SliceRejected
 
@@ -44,10 +44,10 @@ from raft_actors.protocol.slices import SLICE, Slice
 from raft_actors.system import socket_address
 
 Epoch = NewType("Epoch", bytes)
-"""16 random bytes, drawn by the application for one attachment to a peer."""
+"""16 random bytes, drawn by the server for one attachment to a peer."""
 
 ClusterId = NewType("ClusterId", bytes)
-"""16 bytes of the group's genesis record: an application's state belongs to one cluster only."""
+"""16 bytes of the group's genesis record: a server's state belongs to one cluster only."""
 
 EXCHANGE_VERSION: Final = 3
 
@@ -81,7 +81,7 @@ class Provenance:
     """
 
     computed_by: DirectoryId
-    """The member whose application computed the state, up to the snapshot that it was restored from."""
+    """The member whose server computed the state, up to the snapshot that it was restored from."""
     agreed: HashPoint | None
     """The last hash point on which a majority agreed, as far as that member knew."""
 
@@ -92,13 +92,13 @@ class Attach:
 
     epoch: Epoch
     cluster_id: ClusterId | None
-    """The cluster whose state the application has; None: an application without state."""
+    """The cluster whose state the server has; None: a server without state."""
     applied_index: LogIndex
-    """The last index that the application has applied; 0 without state."""
+    """The last index that the server has applied; 0 without state."""
     hash_points: tuple[HashPoint, ...]
-    """The hash points that the application still has; a restarted peer has lost its own copy."""
+    """The hash points that the server still has; a restarted peer has lost its own copy."""
     provenance: Provenance | None
-    """Provenance of the snapshot that the application restored; None: it has applied every entry itself."""
+    """Provenance of the snapshot that the server restored; None: it has applied every entry itself."""
     machine_version: int | None = None
     """The `version` of a user's class; None for the store."""
 
@@ -111,7 +111,7 @@ class Attached:
     settings: bytes
     """Core's `Genesis.settings`; see application/settings.py."""
     first_index: LogIndex
-    """`applied_index + 1` if the application can keep its state; otherwise 1, and it starts over."""
+    """`applied_index + 1` if the server can keep its state; otherwise 1, and it starts over."""
     directory_id: DirectoryId
     start_count: int
     """This and `directory_id` form the peer's incarnation. Answers owed by an earlier incarnation are lost."""
@@ -119,7 +119,7 @@ class Attached:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
-    """Not attached: the peer's log no longer has the entries that follow the application's state. The application must
+    """Not attached: the peer's log no longer has the entries that follow the server's state. The server must
     restore this snapshot (slices.py), and then attach again."""
 
     cluster_id: ClusterId
@@ -136,7 +136,7 @@ class NotReady:
 
     why: str
     has_failed: bool = False
-    """Whether the peer has stopped permanently. The application's state may be the cause, so clients must not read that
+    """Whether the peer has stopped permanently. The server's state may be the cause, so clients must not read that
     state."""
 
 
@@ -145,14 +145,14 @@ class NotReady:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Apply:
-    """Peer to application: these entries are committed. Answered by `Applied`, `Gap`, `WrongEpoch` or `Stopped`."""
+    """Peer to server: these entries are committed. Answered by `Applied`, `Gap`, `WrongEpoch` or `Stopped`."""
 
     epoch: Epoch
     first_index: LogIndex
     entries: tuple[Entry, ...]
     proposals: Mapping[LogIndex, int] = field(default_factory=dict)
-    """Proposal numbers by index, for entries that this application proposed to a peer that led until they committed.
-    Other entries are not known to be this application's."""
+    """Proposal numbers by index, for entries that this server proposed to a peer that led until they committed.
+    Other entries are not known to be this server's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,7 +178,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class WrongEpoch:
-    """Nothing applied: the application is attached under another epoch, or not at all."""
+    """Nothing applied: the server is attached under another epoch, or not at all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,7 +197,7 @@ class Stopped:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeadershipLost:
-    """Peer to application: I no longer lead. These proposals are in my log, and may still be committed, or not."""
+    """Peer to server: I no longer lead. These proposals are in my log, and may still be committed, or not."""
 
     epoch: Epoch
     proposals: tuple[int, ...]
@@ -209,7 +209,7 @@ class LeadershipLost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AskSlice:
-    """Peer to application: send your state from `offset` on (slices.py). Offset 0 snapshots the current state.
+    """Peer to server: send your state from `offset` on (slices.py). Offset 0 snapshots the current state.
 
     Answered by a slice or by `SliceRejected`, each with this `job`. A slice's data comes through the object store or,
     if that is full, in the slice's own frame.
@@ -246,7 +246,7 @@ class Stalled:
 
 # -- propose and read -------------------------------------------------------------------------------------------------
 #
-# A proposal has no message class: its frame holds the payload of one log entry, and the application's number for the
+# A proposal has no message class: its frame holds the payload of one log entry, and the server's number for the
 # proposal. The peer answers only to reject it. Once the entry is committed, `Apply.proposals` names the number.
 
 
@@ -254,7 +254,7 @@ class Stalled:
 class Started:
     """The proposal is in the leader's log at (index, term). Only the committed entries show whether it stays there.
 
-    The peer's direct callers get this answer (Ruaft's `start`); its application does not.
+    The peer's direct callers get this answer (Ruaft's `start`); its server does not.
     """
 
     index: LogIndex
@@ -285,7 +285,7 @@ class ReadAt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchiveState:
-    """Peer to application, before the answer to an attach and after each change; only if the group has an archive."""
+    """Peer to server, before the answer to an attach and after each change; only if the group has an archive."""
 
     flushed_index: LogIndex
     """Every later restore holds the entries up to here."""
@@ -333,7 +333,7 @@ def encode_apply(
 ) -> list[bytes]:
     """Encode an apply call as the parts of one payload. Entries are encoded as on disk and between peers.
 
-    `proposals`: proposal numbers by index, for the entries that this application proposed.
+    `proposals`: proposal numbers by index, for the entries that this server proposed.
     """
     head = _APPLY_HEAD.pack(EXCHANGE_VERSION, epoch, first_index, len(entries), len(proposals))
     numbers = [_PROPOSAL.pack(index, number) for index, number in proposals.items()]

@@ -58,13 +58,13 @@ class IpcKind(IntEnum):
     PING = 21
     """From a client to a relay, which answers at once: with `NO_ANSWER` if the relay's calls to the server stall."""
     WANT_UPLOAD = 22
-    """From the application, without a payload. Number: the index that a flush waits for."""
+    """From the server, without a payload. Number: the index that a flush waits for."""
     ARCHIVE_STATE = 23
     STALLED = 24
     STOPPED = 25
-    """From an application that is not attached, and so cannot say this in an `APPLY_ANSWER`."""
+    """From a server that is not attached, and so cannot say this in an `APPLY_ANSWER`."""
     HUNG_CALL = 26
-    """From an application's watchdog, on a connection of its own. Payload: a sentence in UTF-8, or none."""
+    """From a server's watchdog, on a connection of its own. Payload: a sentence in UTF-8, or none."""
 
 
 PROPOSE_KINDS: Final = {

@@ -1,14 +1,14 @@
 """Cuts a snapshot into *slices*, byte ranges with checksums, so that it can move between processes piece by piece.
 
-A slice travels *by reference* through Ray's object store, or *inline* in the call itself. The *application* is the
+A slice travels *by reference* through Ray's object store, or *inline* in the call itself. The *server* is the
 process with a member's state machine, and the *peer* is the process that runs Raft and owns the files.
 
-Three transfers use the same slices: from an application to the peer that writes its snapshot, from that peer's file to
-a lagging peer, and from there to the application that restores it. The receiver requests one slice at a time, by
+Three transfers use the same slices: from a server to the peer that writes its snapshot, from that peer's file to
+a lagging peer, and from there to the server that restores it. The receiver requests one slice at a time, by
 offset. So it alone controls how much is in flight, retries when an answer is lost, and recognises a duplicate or late
 answer by its offset.
 
-`StateSlicer` is the application's end of the first transfer. It gathers the *fragments* of the state, the byte strings
+`StateSlicer` is the server's end of the first transfer. It gathers the *fragments* of the state, the byte strings
 of any size that the state machine's `snapshot` yields, until they fill a slice. A receiver uses `SliceTransferMode` to
 choose between reference and inline, and `checked` to verify a slice.
 """
@@ -64,7 +64,7 @@ class SliceRequest:
 
     cluster_id: bytes
     asker: DirectoryId
-    """A peer's directory id, or an application's 16 random bytes. The serving peer keeps a read position per asker."""
+    """A peer's directory id, or a server's 16 random bytes. The serving peer keeps a read position per asker."""
     term: Term
     index: LogIndex
     offset: int

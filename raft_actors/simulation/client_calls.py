@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.faults.model.rules import Message, Part
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
@@ -38,8 +38,8 @@ class ClientCall:
         self._is_open = True
         self._has_socket = member.application is not None
         self._has_run = False
-        self._host: ApplicationHost | None = None
-        """The host that has got the first copy of the request."""
+        self._applier: Applier | None = None
+        """The applier that has got the first copy of the request."""
 
     def begin(self, data: bytes, operations: int) -> None:
         """Sends the request, which carries this many operations."""
@@ -60,14 +60,14 @@ class ClientCall:
     def _run(self, server: ServerProcess | None, data: bytes) -> None:
         if server is None or not server.alive:
             self._fail()
-        elif self._may_run_on(server.host):
+        elif self._may_run_on(server.applier):
             server.handle(server.receive, self._method, data, self._reply, self._fail)
 
-    def _may_run_on(self, host: ApplicationHost | None) -> bool:
+    def _may_run_on(self, applier: Applier | None) -> bool:
         """Ray runs a call in only one process, so a duplicate must not reach a restarted server."""
         if self._has_run:
-            return host is not None and host is self._host
-        self._has_run, self._host = True, host
+            return applier is not None and applier is self._applier
+        self._has_run, self._applier = True, applier
         return True
 
     def _reply(self, answer: bytes) -> None:

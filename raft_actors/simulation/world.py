@@ -30,7 +30,7 @@ class World(TimedSurroundings):
         members: How many voters there are.
         seed: Decides every delay, timeout and fault.
         config: The settings of every member.
-        settings: The application's encoded settings, for the genesis record.
+        settings: The server's encoded settings, for the genesis record.
         make_machine: Creates each server's state machine.
         durations: How long links and disks take.
         observer: Learns what happens.

@@ -95,7 +95,7 @@ class _SimulatedMember(rig.History):
         meta = SnapshotMeta(
             last=last.id, stamp_ms=last.stamp_ms, configuration_id=GENESIS_ID, configuration=rig.CONFIGURATION
         )
-        fragments = self._group.hosts[0].snapshot(Provenance(computed_by=member.directory_id, agreed=None))
+        fragments = self._group.appliers[0].snapshot(Provenance(computed_by=member.directory_id, agreed=None))
         return _StateInMemory(meta, b"".join(fragments))
 
 

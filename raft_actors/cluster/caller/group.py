@@ -23,7 +23,7 @@ from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient
-from raft_actors.client.shared_client import Requester, SharedClient, shared_caller
+from raft_actors.client.shared_client import Requester, SharedClient, share_client
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.closing import Closing
@@ -286,7 +286,7 @@ class Group(Closing):
         self._runtime = runtime
         records = Records(record, label, runtime)
         if make_client is None:
-            shared = shared_caller(
+            shared = share_client(
                 name, faults=faults, records=records, likely_leader=likely_leader, has_user_class=True
             )
         else:

@@ -143,7 +143,7 @@ class ArchivePorts(Protocol):
         """Wake the upload thread, because `due_ms` or `is_pending` has changed."""
 
     def report_archive(self, archive: ArchiveState) -> None:
-        """Send the archive's state to the application, if one is attached."""
+        """Send the archive's state to the server, if one is attached."""
 
     def announce_superseded(self, to: MemberId, notice: SupersededNotice, ended: Callable[[bool], None]) -> None:
         """Send the notice to a peer. `ended` is called once, on the engine thread, with whether the peer stored it."""
@@ -159,7 +159,7 @@ class ArchivePorts(Protocol):
 
 
 class ArchiveControl:
-    """Decides when this peer uploads, and reports the archive's state to the application. Only reads the Raft state."""
+    """Decides when this peer uploads, and reports the archive's state to the server. Only reads the Raft state."""
 
     def __init__(self, state: State, uri: str, ports: ArchivePorts, now_ms: int, *, is_pending: bool = False) -> None:
         self._state = state
@@ -258,7 +258,7 @@ class ArchiveControl:
         return self._leads and self._snapshot_floor > 0
 
     def needed_after(self, applied_index: LogIndex) -> LogIndex:
-        """Returns the index after which the log should stay in memory, for the application and the upload."""
+        """Returns the index after which the log should stay in memory, for the server and the upload."""
         return applied_index if self.term is None else min(applied_index, self.flushed_index)
 
     def row(self, now_ms: int) -> ArchiveRow:
@@ -431,7 +431,7 @@ class ArchiveControl:
         self._stop_if_finished(now_ms)
 
     def _publish(self, flushed_index: LogIndex, error: str | None) -> None:
-        """Adopt the upload's position and error, log an error's beginning and end, and tell the application of a
+        """Adopt the upload's position and error, log an error's beginning and end, and tell the server of a
         change."""
         if (error is None) != (self.error is None):
             self._ports.note("archive", {"index": flushed_index, "warning": error})

@@ -10,7 +10,7 @@ import threading
 
 from raft_actors.peer.daemons.queues import Inbox, Queues
 from raft_actors.peer.delivery.feed import ApplyCall
-from raft_actors.peer.environment import ApplicationLink
+from raft_actors.peer.environment import LinkToServer
 from raft_actors.protocol.application_messages import ApplyAnswer
 
 
@@ -21,7 +21,7 @@ def run_apply_command(queues: Queues, stop: threading.Event) -> None:
             send()
 
 
-def send_entries(link: ApplicationLink, inbox: Inbox, call: ApplyCall) -> None:
+def send_entries(link: LinkToServer, inbox: Inbox, call: ApplyCall) -> None:
     """The usual message: committed entries. The server's answer, or the link's end, becomes a job for the engine."""
 
     def ended(answer: ApplyAnswer | None) -> None:

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from raft_actors.clock import TimedQueue, Wakeup
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.network.pending import Waits
-from raft_actors.peer.delivery.attachment import ApplicationAttachment
+from raft_actors.peer.delivery.attachment import ServerAttachment
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots.files import FileOrder
 
@@ -69,14 +69,14 @@ class Queues:
         self.calls = queue.SimpleQueue[Work | None]()  # noqa: TID251 - no wait has a timeout
         """Calls to other peers, made by the sync log entries daemon; None only wakes it."""
         self.applies = queue.SimpleQueue[Work | None]()  # noqa: TID251 - no wait has a timeout
-        """Messages to the application, sent by the apply command daemon; None only wakes it."""
+        """Messages to the server, sent by the apply command daemon; None only wakes it."""
         self.uploader = Wakeup()
         """The uploader sleeps on this."""
         self.timers = threading.Condition()
         """Notified when the election deadline or the role changes."""
         self.waiting = PendingReplies()
         """The callers that wait for the engine's answer."""
-        self.application = ApplicationAttachment(self.applies.put)
+        self.server = ServerAttachment(self.applies.put)
 
     def wake_timers(self) -> None:
         """Wake the timer daemons to recheck the deadline and the role."""

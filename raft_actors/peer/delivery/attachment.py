@@ -1,6 +1,6 @@
-"""Which connection of its *application*, the process with the state machine, a peer serves.
+"""Which connection of its *server*, the process with the state machine, a peer serves.
 
-An application that restarts, or loses patience, connects again while the peer may still have the old connection, or
+A server that restarts, or loses patience, connects again while the peer may still have the old connection, or
 *link*. Only one link is attached at a time, and news about an earlier link must not affect it.
 """
 
@@ -10,44 +10,44 @@ from collections.abc import Callable
 from functools import partial
 
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import ApplicationLink
+from raft_actors.peer.environment import LinkToServer
 from raft_actors.protocol import application_messages
 
 
-class ApplicationAttachment:
+class ServerAttachment:
     """The attached link. Only the engine thread calls these methods."""
 
     def __init__(self, send: Callable[[Callable[[], None]], None]) -> None:
         self._send = send
-        self.link: ApplicationLink | None = None
+        self.link: LinkToServer | None = None
 
-    def attach(self, engine: PeerEngine, request: application_messages.Attach, link: ApplicationLink) -> None:
-        """Attach the application and close any previous link. `link.attached` follows, then the entries."""
+    def attach(self, engine: PeerEngine, request: application_messages.Attach, link: LinkToServer) -> None:
+        """Attach the server and close any previous link. `link.attached` follows, then the entries."""
         if self.link is not None and self.link is not link:
             self.link.close()
         answer = engine.attach(request)
         self.link = link if isinstance(answer, application_messages.Attached) else None
-        if engine.archive is not None:  # first: the application of a pending or superseded member must not serve
+        if engine.archive is not None:  # first: the server of a pending or superseded member must not serve
             self._send(partial(link.report_archive, engine.archive.report()))
         self._send(partial(link.attached, answer))
 
-    def link_ended(self, engine: PeerEngine, link: ApplicationLink) -> None:
-        """Detach the application, unless another link has already replaced `link`."""
+    def link_ended(self, engine: PeerEngine, link: LinkToServer) -> None:
+        """Detach the server, unless another link has already replaced `link`."""
         if self.link is link:
             self.link = None
-            engine.application_gone()
+            engine.server_gone()
 
     def cut(self) -> None:
-        """Close the link to the application, which will attach again."""
+        """Close the link to the server, which will attach again."""
         link, self.link = self.link, None
         if link is not None:
             link.close()
 
     def proposal_ended(
-        self, engine: PeerEngine, link: ApplicationLink, number: int, answer: application_messages.ProposeAnswer | None
+        self, engine: PeerEngine, link: LinkToServer, number: int, answer: application_messages.ProposeAnswer | None
     ) -> None:
         """Handle a proposal's outcome, in the appending step. Only a rejection is answered: an appended proposal's
-        `number` returns to the application later, with the committed entry. None: the peer stops, in any thread."""
+        `number` returns to the server later, with the committed entry. None: the peer stops, in any thread."""
         if isinstance(answer, application_messages.Started):
             if self.link is link:  # else a newer link replaced it, with its own proposal numbers
                 engine.feed.appended(answer.index, number)

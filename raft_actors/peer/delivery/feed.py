@@ -1,13 +1,13 @@
-"""Delivers committed entries to the application in order (Ruaft's apply daemon), and tracks whether it is alive.
+"""Delivers committed entries to the server in order (Ruaft's apply daemon), and tracks whether it is alive.
 
-The *application* is the process with the state machine, and can crash independently of the peer. It connects
+The *server* is the process with the state machine, and can crash independently of the peer. It connects
 (*attaches*) with a random *epoch*; calls of earlier epochs are ignored. engine.py asks `next_call` what to send. At
 most two calls are in flight, so that one is in transit while the other is applied.
 
-The feed also measures whether the application keeps up, because leases must not expire while the leader's application
+The feed also measures whether the server keeps up, because leases must not expire while the leader's server
 cannot take their renewals (core/log_time.py). The feed notes the log's last index, say 100, as a *target*. When the
-application has applied entry 100, `served_ms` becomes the current time, and the log's new last index is the next
-target. So `served_ms` stands still during a long backlog, and while entries cannot be committed. An idle application
+server has applied entry 100, `served_ms` becomes the current time, and the log's new last index is the next
+target. So `served_ms` stands still during a long backlog, and while entries cannot be committed. An idle server
 gets empty calls (*probes*), so that its `served_ms` advances too.
 """
 
@@ -35,12 +35,12 @@ CALLS_MAX: Final = 2
 CALL_ENTRIES_MAX: Final = 4096
 """Most entries in one call."""
 PROBE_INTERVAL_MS: Final = 500
-"""Idle time after which a leader probes its application, which could otherwise be dead unnoticed."""
+"""Idle time after which a leader probes its server, which could otherwise be dead unnoticed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyCall:
-    """One call that delivers committed entries to the application (`application_messages.Apply`)."""
+    """One call that delivers committed entries to the server (`application_messages.Apply`)."""
 
     call_id: int
     """Distinguishes this call's answer from answers to earlier calls."""
@@ -48,11 +48,11 @@ class ApplyCall:
     first_index: LogIndex
     entries: tuple[Entry, ...]
     proposals: dict[LogIndex, int]
-    """The proposal numbers, by index, of the entries that this application proposed."""
+    """The proposal numbers, by index, of the entries that this server proposed."""
 
 
-class ApplicationFeed:
-    """The peer's side of the application protocol."""
+class ServerFeed:
+    """The peer's side of the server protocol."""
 
     def __init__(self, *, now_ms: int, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -63,32 +63,32 @@ class ApplicationFeed:
         self._under_way: dict[int, int] = {}
         """The start time of each call in flight, by call id."""
         self._proposals: dict[LogIndex, int] = {}
-        """Numbers of the attached application's proposals appended during the current leadership, by index."""
+        """Numbers of the attached server's proposals appended during the current leadership, by index."""
         self._last_call_id = 0
         self._called_ms = now_ms
         """When the latest call was sent."""
         self._absent_since_ms: int | None = now_ms
-        """Since when no application is attached; None while one is."""
+        """Since when no server is attached; None while one is."""
         self._entry_due_ms: int | None = None
-        """The log time at which the application next needs an entry, for example to expire a lease; None if never."""
+        """The log time at which the server next needs an entry, for example to expire a lease; None if never."""
         self.applied_index = LogIndex(0)
         self.last_answer: Applied | None = None
-        """The attached application's latest answer, which has its state hash; None before the first."""
+        """The attached server's latest answer, which has its state hash; None before the first."""
         self.state_bytes: int | None = None
-        """The size of the state at `applied_index`; None if the application has not reported one."""
+        """The size of the state at `applied_index`; None if the server has not reported one."""
         self.served_ms: int | None = None
-        """When the attached application last reached its target index; None if it has not yet."""
+        """When the attached server last reached its target index; None if it has not yet."""
         self._target_index: LogIndex | None = None
-        """The applied index at which `served_ms` next advances; None before the application's first answer."""
+        """The applied index at which `served_ms` next advances; None before the server's first answer."""
 
     def absent_ms(self, now_ms: int) -> int:
-        """Returns how long the application has been detached or has left a call unanswered; 0 if neither."""
+        """Returns how long the server has been detached or has left a call unanswered; 0 if neither."""
         if self._absent_since_ms is not None:
             return now_ms - self._absent_since_ms
         return max((now_ms - sent_ms for sent_ms in self._under_way.values()), default=0)
 
     def attach(self, epoch: Epoch, applied_index: LogIndex) -> None:
-        """Attach a new or returning application. Calls in flight to the previous attachment are forgotten."""
+        """Attach a new or returning server. Calls in flight to the previous attachment are forgotten."""
         self.epoch = epoch
         self.next_index = LogIndex(applied_index + 1)
         self._under_way.clear()
@@ -98,7 +98,7 @@ class ApplicationFeed:
         self.last_answer = None
 
     def detach(self, now_ms: int) -> None:
-        """The application is gone; it comes back with another epoch."""
+        """The server is gone; it comes back with another epoch."""
         if self.epoch is not None:
             self.epoch = self.served_ms = None
             self._under_way.clear()
@@ -106,18 +106,18 @@ class ApplicationFeed:
             self._absent_since_ms = now_ms
 
     def entry_due_ms(self, last_index: LogIndex) -> int | None:
-        """Returns the log time at which the application needs another entry. None if nothing is due, or if the
-        application has yet to apply the whole log; checking after that is early enough."""
+        """Returns the log time at which the server needs another entry. None if nothing is due, or if the
+        server has yet to apply the whole log; checking after that is early enough."""
         return self._entry_due_ms if self.applied_index == last_index else None
 
     def appended(self, index: LogIndex, proposal: int) -> None:
-        """Record that this leader appended the application's proposal number `proposal` at `index`."""
+        """Record that this leader appended the server's proposal number `proposal` at `index`."""
         self._proposals[index] = proposal
 
     def leadership_ended(self) -> LeadershipLost | None:
-        """Returns a notice of the application's proposals whose outcome another leader decides; None without any.
+        """Returns a notice of the server's proposals whose outcome another leader decides; None without any.
 
-        No later apply call marks those entries as the application's proposals. So an application acknowledges only what
+        No later apply call marks those entries as the server's proposals. So a server acknowledges only what
         its own peer committed as leader.
         """
         if self.epoch is None or not self._proposals:
@@ -187,6 +187,6 @@ class ApplicationFeed:
             self.served_ms, self._target_index = now_ms, last_index
 
     def lost(self, call_id: int, now_ms: int) -> None:
-        """Handle a failed call: the application counts as dead until it attaches again."""
+        """Handle a failed call: the server counts as dead until it attaches again."""
         if call_id in self._under_way:
             self.detach(now_ms)

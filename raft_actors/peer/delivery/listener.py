@@ -1,9 +1,9 @@
-"""The Unix socket on which a Raft peer serves its *application*, the process with the member's state machine.
+"""The Unix socket on which a Raft peer serves its *server*, the process with the member's state machine.
 
-The application connects (*attaches*), and sends proposals and read requests, which this file passes to runtime.py. The
+The server connects (*attaches*), and sends proposals and read requests, which this file passes to runtime.py. The
 peer sends back committed entries.
 
-`ApplicationListener` accepts connections, and each `ApplicationConnection` has a *reader thread* for its frames.
+`ServerListener` accepts connections, and each `ServerConnection` has a *reader thread* for its frames.
 
 One thread writes at a time. Once the peer runs, that is the apply command daemon. Before that it is the reader thread,
 the only thread that knows the connection yet. So frames never interleave, and no lock is held during a write.
@@ -39,10 +39,10 @@ PREDECESSOR_S: Final = 2.0
 ACCEPT_WAIT_S: Final = 0.5
 """Longest time in seconds until the listener thread notices `close`."""
 WRITE_TIMEOUT_S: Final = 5.0
-"""An application that reads nothing for this long is disconnected, unless it is taking a snapshot. It attaches again
+"""A server that reads nothing for this long is disconnected, unless it is taking a snapshot. It attaches again
 when it recovers."""
 WATCHDOG_SILENT_S: Final = 5.0
-"""The application's watchdog reports twice a second, unless its process runs no Python code."""
+"""The server's watchdog reports twice a second, unless its process runs no Python code."""
 CONNECTIONS_MAX: Final = 4
 READ_BYTES: Final = 256 * 1024
 LISTENING: Final = "it cannot listen for its server"
@@ -51,14 +51,14 @@ READING: Final = "it cannot read what its server sends"
 
 
 RunningPeer: TypeAlias = Callable[[], Runtime | application_messages.NotReady]
-"""Returns the runtime that handles frames, or `NotReady` while the peer is not running; the application retries."""
+"""Returns the runtime that handles frames, or `NotReady` while the peer is not running; the server retries."""
 
 
-class ApplicationListener:
+class ServerListener:
     """Listens for as long as the process runs.
 
     Any Unix user can take a free address, and the usual one is free during each restart. If that address stays taken,
-    the listener moves to a random one, for which the application asks the peer (application/peer_link.py).
+    the listener moves to a random one, for which the server asks the peer (application/peer_link.py).
     """
 
     def __init__(self, address: str, running_peer: RunningPeer, retried: Failures) -> None:
@@ -66,13 +66,13 @@ class ApplicationListener:
         self.address = address
         self._running_peer = running_peer
         self._closed = threading.Event()
-        self._connections: list[ApplicationConnection] = []
+        self._connections: list[ServerConnection] = []
         self._thread = threading.Thread(target=self._listen, name="application listener", daemon=True)
         self._thread.start()
 
     @property
     def hung_call(self) -> str | None:
-        """What the application's watchdog reports at the moment (application/watchdog.py). Thread-safe."""
+        """What the server's watchdog reports at the moment (application/watchdog.py). Thread-safe."""
         for report, received_s in filter(None, (each.report for each in self._connections if not each.closed)):
             if (silent_s := time.monotonic() - received_s) > WATCHDOG_SILENT_S:
                 return (
@@ -126,11 +126,11 @@ class ApplicationListener:
         if not same_user(connection) or len(self._connections) >= CONNECTIONS_MAX:
             connection.close()
             return
-        self._connections.append(ApplicationConnection(connection, self._running_peer, self._retried))
+        self._connections.append(ServerConnection(connection, self._running_peer, self._retried))
 
 
-class ApplicationConnection:
-    """One connection of an application: an `ApplicationLink` (environment.py)."""
+class ServerConnection:
+    """One connection of a server: a `LinkToServer` (environment.py)."""
 
     def __init__(self, connection: socket.socket, running_peer: RunningPeer, retried: Failures) -> None:
         self._retried = retried
@@ -140,13 +140,13 @@ class ApplicationConnection:
         """The callbacks of the apply calls that await an answer, by frame number."""
         self.closed = False
         self.report: tuple[str, float] | None = None
-        """The latest report and its time, if this is the connection of the application's watchdog."""
+        """The latest report and its time, if this is the connection of the server's watchdog."""
         configure_connection(connection)
         connection.settimeout(WRITE_TIMEOUT_S)
         self._thread = threading.Thread(target=self._run_reader, name="application link", daemon=True)
         self._thread.start()
 
-    # -- ApplicationLink ----------------------------------------------------------------------------------------------
+    # -- LinkToServer ----------------------------------------------------------------------------------------------
 
     def attached(self, answer: application_messages.AttachAnswer) -> None:
         self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer))
@@ -210,14 +210,14 @@ class ApplicationConnection:
                     self._handle_frame(frame)
         except (OSError, Malformed):
             pass  # whatever it was, this connection is of no use any more
-        except Exception as bug:  # the application connects again, and may meet it again
+        except Exception as bug:  # the server connects again, and may meet it again
             self._retried.record(READING, bug)
         finally:
             self.closed = True
             self._socket.close()
             self._apply_calls.end_all()
             if not isinstance(peer := self._running_peer(), application_messages.NotReady):
-                peer.application_gone(self)
+                peer.server_gone(self)
 
     def _receive(self) -> bytes:
         while True:
@@ -235,27 +235,27 @@ class ApplicationConnection:
             if frame.kind is IpcKind.ATTACH:
                 self._write(IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(peer))
             else:
-                self.close()  # the application is no longer attached, and would wait for an answer for ever
+                self.close()  # the server is no longer attached, and would wait for an answer for ever
             return
         match frame.kind:
             case IpcKind.ATTACH:
-                peer.application_attaches(application_messages.ATTACH.decode(frame.payload), self)
+                peer.server_attaches(application_messages.ATTACH.decode(frame.payload), self)
             case IpcKind.APPLY_ANSWER:
                 self._apply_calls.end(frame.number, application_messages.APPLY_ANSWER.decode(frame.payload))
             case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY | IpcKind.PROPOSE_EXEMPT:
-                peer.application_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
+                peer.server_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
             case IpcKind.READ:
-                peer.application_reads(application_messages.READ.decode(frame.payload), self, frame.number)
+                peer.server_reads(application_messages.READ.decode(frame.payload), self, frame.number)
             case IpcKind.WANT_UPLOAD:
                 peer.want_upload(LogIndex(frame.number))
             case IpcKind.STALLED:
-                peer.application_stalled(application_messages.STALLED.decode(frame.payload))
+                peer.server_stalled(application_messages.STALLED.decode(frame.payload))
             case IpcKind.SLICE:
                 peer.slice_arrived(frame.number, *decode_slice(frame.payload))
             case IpcKind.SLICE_REJECTED:
                 peer.slice_rejected(application_messages.SLICE_REJECTED.decode(frame.payload))
             case IpcKind.STOPPED:
-                peer.application_stopped(application_messages.STOPPED.decode(frame.payload))
+                peer.server_stopped(application_messages.STOPPED.decode(frame.payload))
             case _:
                 raise Malformed(
                     f"the server sent its peer an unexpected frame of kind {frame.kind.name}: "

@@ -1,6 +1,6 @@
 """Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
-An *application* is the process with a member's state machine. Every application hashes each entry *and its results*
+A *server* is the process with a member's state machine. Every server hashes each entry *and its results*
 into a running state hash. A *hash point* is that hash together with its log index. Members report their
 hash points to the leader. A hash point is *agreed* once a majority of the voters has reported it, and the leader then
 announces it to all members. For example, with the voters A, B and C at index 1,024:
@@ -17,8 +17,8 @@ would outvote A. So each report names the member that *computed* the state, by t
 such member counts once. A restored state is attributed to the member that computed it until the state matches a later
 agreed hash point. A hash point that all voters report is agreed regardless of its origin, since no voter is outvoted.
 
-Members need no message and no write to choose the same indexes. An application makes a hash point every 1,024 entries
-and every 3 s of log time (application/host.py). A member adds one at the index where its application has stayed for a
+Members need no message and no write to choose the same indexes. A server makes a hash point every 1,024 entries
+and every 3 s of log time (application/applier.py). A member adds one at the index where its server has stayed for a
 second, which in an idle group is the end of the log. Only hashes of the same index are compared, so a hash point that
 no other member makes is harmless. Once the end of the log is agreed, an idle group sends no more reports.
 
@@ -68,9 +68,9 @@ class OwnHashes:
 
     def __init__(self) -> None:
         self._awaiting_agreement: dict[LogIndex, bytes] = {}
-        """The hashes that our application computed, and that we keep reporting to the leader."""
+        """The hashes that our server computed, and that we keep reporting to the leader."""
         self._agreed_hashes: dict[LogIndex, bytes] = {}
-        """The hashes that the leader announced. Our application may not have reached their indexes yet."""
+        """The hashes that the leader announced. Our server may not have reached their indexes yet."""
         self.confirmed: HashPoint | None = None
         """Our newest hash point that matched an agreed hash point."""
 
@@ -186,13 +186,13 @@ class HashWatch:
         self._own = OwnHashes()
         self._comparison = HashComparison()
         self._computed_by = state.directory_id
-        """The member to which our application's state is attributed: this member, unless the state was restored from a
+        """The member to which our server's state is attributed: this member, unless the state was restored from a
         snapshot and has matched no agreed hash point since."""
         self._restored_index = LogIndex(0)
         """The applied index with which a restored state attached; 0 for a state that was not restored. Agreement up to
         this index does not confirm that state: it may have diverged between the agreed hash point and the snapshot."""
         self._polled: HashPoint | None = None
-        """Our application's state hash at the previous `poll`."""
+        """Our server's state hash at the previous `poll`."""
         self._at_rest: HashPoint | None = None
         """The last state hash that became a hash point because two polls in a row found it."""
 
@@ -216,11 +216,11 @@ class HashWatch:
         return f"{InDoubt.why} (found at log index {index}), so no request is served: {InDoubt.advice}"
 
     def attached(self, applied_index: LogIndex, provenance: Provenance | None) -> None:
-        """Begin anew with an application that has attached. `provenance` says who computed its state; None means that
-        the application applied every entry itself.
+        """Begin anew with a server that has attached. `provenance` says who computed its state; None means that
+        the server applied every entry itself.
 
-        The previous application's hash points are dropped, so that they are never reported as this one's work. The
-        engine calls `computed` next, with the new application's hash points.
+        The previous server's hash points are dropped, so that they are never reported as this one's work. The
+        engine calls `computed` next, with the new server's hash points.
         """
         self._own.reset()
         self._polled = self._at_rest = None
@@ -228,11 +228,11 @@ class HashWatch:
         self._restored_index = LogIndex(0) if provenance is None else applied_index
 
     def provenance(self) -> Provenance:
-        """Returns the provenance to write into a snapshot of our application's state."""
+        """Returns the provenance to write into a snapshot of our server's state."""
         return Provenance(computed_by=self._computed_by, agreed=self._own.confirmed)
 
     def computed(self, hash_points: Iterable[HashPoint]) -> None:
-        """Record hash points that our application has passed; it repeats them when it attaches."""
+        """Record hash points that our server has passed; it repeats them when it attaches."""
         has_any = False
         for hash_point in hash_points:
             has_any = True
@@ -244,8 +244,8 @@ class HashWatch:
             self.send_report()
 
     def poll(self, answer: Applied | None) -> None:
-        """Make a hash point if our application has come to rest, and repeat the report, which may have been lost. Call
-        this once a second, with the application's latest answer."""
+        """Make a hash point if our server has come to rest, and repeat the report, which may have been lost. Call
+        this once a second, with the server's latest answer."""
         previous = self._polled
         current = None if answer is None else HashPoint(index=answer.applied_index, state_hash=answer.state_hash)
         self._polled = current

@@ -24,7 +24,7 @@ class SpacePolicy:
     def __init__(self, *, has_snapshot: bool) -> None:
         self.disk: DiskBudget | None = None
         self.size_bytes: int | None = None
-        """The size that the application reports for its state, if any. The engine keeps this and `disk` current."""
+        """The size that the server reports for its state, if any. The engine keeps this and `disk` current."""
         self.stored_size_bytes: int | None = None if has_snapshot else 0
         """`size_bytes` at the newest snapshot. 0 without a snapshot; None if this process did not take it."""
         self._taking_size_bytes: int | None = None

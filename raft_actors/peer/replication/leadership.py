@@ -1,7 +1,7 @@
 """Three helpers with which a peer's engine (engine.py) decides when leadership should change.
 
 `ElectionTimer` draws the random election timeouts. `LeaderHealth` tells a leader to step down if its disk hangs or its
-*application* (the process with the state machine) is absent. `Successor` picks a new leader if this one's disk is full.
+*server* (the process with the state machine) is absent. `Successor` picks a new leader if this one's disk is full.
 
 The core ignores outdated timer ids, so a timer that fires while its restart is pending does no harm (Ruaft
 calls this its most difficult part).
@@ -77,11 +77,11 @@ class ElectionTimer:
 DISK_SILENT_MS_MAX: Final = 5_000
 """Longest time without a finished write while committed entries are unwritten here. Disks can pause for seconds."""
 EXCUSED_MS_MAX: Final = 600_000
-"""Longest absence of the application that a snapshot excuses."""
+"""Longest absence of the server that a snapshot excuses."""
 
 
 class LeaderHealth:
-    """Detects a leader whose application is absent or whose disk hangs. The engine polls it on every tick."""
+    """Detects a leader whose server is absent or whose disk hangs. The engine polls it on every tick."""
 
     def __init__(self, application_absent_ms_max: int, now_ms: int) -> None:
         self._application_absent_ms_max = application_absent_ms_max
@@ -91,19 +91,19 @@ class LeaderHealth:
         """When the disk last finished a write, or held every committed entry."""
         self._excused_ms = now_ms
 
-    def excuse_application(self, application_absent_ms: int, now_ms: int) -> None:
-        """Disregard the application's absence so far, because it is taking a snapshot for the archive. Only a leader
+    def excuse_server(self, server_absent_ms: int, now_ms: int) -> None:
+        """Disregard the server's absence so far, because it is taking a snapshot for the archive. Only a leader
         uploads, so a successor would begin a snapshot of its own and step down too, and so on for ever."""
-        if application_absent_ms <= EXCUSED_MS_MAX:
+        if server_absent_ms <= EXCUSED_MS_MAX:
             self._excused_ms = now_ms
 
-    def why_not(self, state: State, application_absent_ms: int, now_ms: int) -> str | None:
+    def why_not(self, state: State, server_absent_ms: int, now_ms: int) -> str | None:
         """Returns why this peer should not lead, or None if it is healthy."""
         if state.durable_seq != self._durable_seq or state.durable_index >= state.commit_index:
             self._durable_seq, self._disk_ok_ms = state.durable_seq, now_ms
         led_ms = now_ms if state.leading is None else now_ms - state.leading.since_ms
         # Only the absence since the election, and since the last excuse, counts.
-        if min(application_absent_ms, led_ms, now_ms - self._excused_ms) > self._application_absent_ms_max:
+        if min(server_absent_ms, led_ms, now_ms - self._excused_ms) > self._application_absent_ms_max:
             return "its application is away"
         if now_ms - self._disk_ok_ms > DISK_SILENT_MS_MAX:
             return "its disk stands still"

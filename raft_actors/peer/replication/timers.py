@@ -19,7 +19,7 @@ from raft_actors.core.state import State
 from raft_actors.core.types import Role
 
 TICK_S: Final = 0.1
-"""Shortest time between two engine ticks. A follower batches entries for its application for this long."""
+"""Shortest time between two engine ticks. A follower batches entries for its server for this long."""
 ASK_TIMEOUT_MS: Final = 1000
 """Default timeout of a question to the leader."""
 

@@ -1,6 +1,6 @@
 """Moves one snapshot into a file: requests its slices in order, has each written, and has the complete file named.
 
-A *slice* is a byte range of the state. The slices come from this member's application, or from the leader that has
+A *slice* is a byte range of the state. The slices come from this member's server, or from the leader that has
 offered its snapshot. The snapshot daemon writes them, and answers each order:
 
     ask -> accept (orders `StoreSlice`) -> slice_written    for each slice; the next is requested during the write
@@ -24,7 +24,7 @@ from raft_actors.protocol.application_messages import AskSlice, Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
 
 STALL_TIMEOUT_MS: Final = 10_000
-"""How long a fetch may make no progress. Our own application has no limit: `snapshot()` cannot be interrupted, and a
+"""How long a fetch may make no progress. Our own server has no limit: `snapshot()` cannot be interrupted, and a
 second attempt would take as long as the first."""
 ASK_AGAIN_MS: Final = 200
 """Delay before a lost slice is requested again."""
@@ -35,18 +35,18 @@ SLICES_AHEAD_MAX: Final = 2
 class JobPorts(Protocol):
     """What a job sends. The answers arrive at the methods of `SnapshotManager` that are named here."""
 
-    def ask_application(self, asked: AskSlice) -> None:
-        """Request a slice of the application's state; `slice_arrived`, `slice_lost` or `slice_rejected` may follow."""
+    def ask_server(self, asked: AskSlice) -> None:
+        """Request a slice of the server's state; `slice_arrived`, `slice_lost` or `slice_rejected` may follow."""
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
-        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_application`."""
+        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_server`."""
 
     def file(self, order: FileOrder) -> None:
         """Queue an order for the snapshot daemon; `filed` follows once."""
 
 
 class Job:
-    """One snapshot in progress. `offer` is None for a snapshot of our own application."""
+    """One snapshot in progress. `offer` is None for a snapshot of our own server."""
 
     def __init__(
         self,
@@ -65,9 +65,9 @@ class Job:
         self.read_back = read_back
         """Whether the file is read back before it gets its name."""
         self.source = None if offer is None else offer.source
-        """The leader from which the snapshot is fetched; None for our own application."""
+        """The leader from which the snapshot is fetched; None for our own server."""
         self.meta = None if offer is None else offer.snapshot
-        """The snapshot's position in the log. For our own application, the first slice tells it."""
+        """The snapshot's position in the log. For our own server, the first slice tells it."""
         self._name_after_seq = WriteSeq(0) if offer is None else offer.after
         """The write to the log that must be durable before the file gets its name."""
         self.received = 0
@@ -101,7 +101,7 @@ class Job:
         self._asked_ms, self._lost_ms = now_ms, None
         by_reference, bytes_max = self._mode.by_reference, self._mode.bytes_max(self._config.snapshot_slice_bytes_max)
         if self.source is None:
-            self._ports.ask_application(
+            self._ports.ask_server(
                 AskSlice(
                     job=self.number,
                     offset=self.received,
@@ -127,7 +127,7 @@ class Job:
         """Accept the requested slice, and ignore any other. Returns why the job must fail, if it must."""
         if self.is_abandoned or self.is_complete or slice_.offset != self.received:
             return None
-        if self.meta is None and slice_.last.index > stored_index:  # the first slice of our own application
+        if self.meta is None and slice_.last.index > stored_index:  # the first slice of our own server
             self.meta, self._name_after_seq = snapshot_of(self._state, slice_.last), self._state.write_seq
         # The state is useless if our log cannot place it (`meta` is still None), if it is not the state that this job
         # began with, or if a stored snapshot covers it already.
@@ -183,12 +183,12 @@ class Job:
         return None
 
     def _answer_timeout_ms(self, asked_ms: int) -> int:
-        """Doubles while our own application is silent, so that few requests pile up in its socket."""
+        """Doubles while our own server is silent, so that few requests pile up in its socket."""
         silent_ms = asked_ms - self._progress_ms if self.source is None else 0
         return max(2 * self._config.rpc_deadline_ms, silent_ms)
 
     def must_yield_to(self, leader: MemberId, now_ms: int) -> bool:
-        """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging application
+        """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging server
         yields at once, and a fetch from another member once that member is silent. A job with all slices never does."""
         if self.is_abandoned or self.is_complete or self.source == leader:
             return False

@@ -4,7 +4,7 @@ The parts: job.py moves the slices of one snapshot. disk/log_size.py, disk/snaps
 when the log's size, a full disk or an emptied store calls for a snapshot. core/snapshotting.py decides what a durable
 snapshot means for Raft.
 
-Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
+Every member takes a snapshot of its own server when its log has grown enough, and fetches a snapshot when a leader
 offers it (Raft §7). Either is a *job*, and both proceed alike: request the *slices* (byte ranges of the state) in
 order, write each to a temporary file, give the complete file its final name, and tell the core. The storage writes one
 file at a time, so there is one job at a time. A job ends in `filed`, when the snapshot daemon reports on its file:
@@ -22,7 +22,7 @@ Why this is safe, and always makes progress:
   log write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
-- A fetch that receives nothing for STALL_TIMEOUT_MS is abandoned. A local snapshot waits as long as its application is
+- A fetch that receives nothing for STALL_TIMEOUT_MS is abandoned. A local snapshot waits as long as its server is
   attached, and the disk has no timeout. Retries back off after each failure, and no job starts before the previous
   job's file is reported ended. An offered snapshot takes priority over a local snapshot.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
@@ -88,7 +88,7 @@ class SnapshotManager:
         log_bytes: int,
         shrinking: ShrinkPolicy | None = None,
     ) -> None:
-        """`provenance` returns the origin of our application's state, which is written into its snapshots. Without
+        """`provenance` returns the origin of our server's state, which is written into its snapshots. Without
         `shrinking`, a smaller state changes no file while the disk has space."""
         self._shrinking = shrinking
         self._provenance = provenance
@@ -103,7 +103,7 @@ class SnapshotManager:
         self._last_job_number = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
         self._take_backoff, self._fetch_backoff = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
-        """Separate backoffs: failures to snapshot the application must not delay a fetch that this member needs."""
+        """Separate backoffs: failures to snapshot the server must not delay a fetch that this member needs."""
         self._fetching_from: MemberId | None = None
         self._offered_ms: int | None = None
         """When a leader last offered a snapshot above all that we have."""
@@ -135,8 +135,8 @@ class SnapshotManager:
         return job.received
 
     @property
-    def awaits_application(self) -> bool:
-        """Whether a local snapshot lacks slices, so that the application may be busy in `snapshot()`. Thread-safe."""
+    def awaits_server(self) -> bool:
+        """Whether a local snapshot lacks slices, so that the server may be busy in `snapshot()`. Thread-safe."""
         job = self._job
         return job is not None and job.source is None and not job.is_abandoned and not job.is_complete
 
@@ -201,7 +201,7 @@ class SnapshotManager:
         return number in self._wanted
 
     def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
-        """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
+        """Advance or start a job; called on every tick. `applied_index` is None if no server may be asked."""
         self._log_size.note_writes(now_ms)
         if self.space.take_reason_to_retry():
             self._take_backoff.shorten(0)
@@ -228,9 +228,9 @@ class SnapshotManager:
         return self._offered_ms is not None and now_ms - self._offered_ms < expiry_ms
 
     def _is_due(self, applied_index: LogIndex, log_bytes: int, now_ms: int) -> bool:
-        """Whether to take a snapshot of our application now: a caller, the disk or the size of the log asks for one."""
+        """Whether to take a snapshot of our server now: a caller, the disk or the size of the log asks for one."""
         if now_ms < self._take_backoff.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
-            return False  # backing off, or the application has no committed state beyond the stored snapshot
+            return False  # backing off, or the server has no committed state beyond the stored snapshot
         if self._disk_failed_ms is not None or (self._renew_after is not None and self._renew_after < applied_index):
             return True  # only another attempt shows whether a failing disk has recovered
         is_wanted = any(index <= applied_index for index in self._wanted.values())
@@ -242,7 +242,7 @@ class SnapshotManager:
         return is_wanted or frees_space or has_shrunk or self._log_size.needs_snapshot(applied_bytes, now_ms)
 
     def _backlog_bytes(self, applied_index: LogIndex) -> int:
-        """Returns the size of the committed entries on our disk that the application has yet to apply. A snapshot that
+        """Returns the size of the committed entries on our disk that the server has yet to apply. A snapshot that
         begins now does not cover them, and after a crash they may be gigabytes."""
         log = self._state.log
         end_index = min(self._state.commit_index, self._state.durable_index)
@@ -279,13 +279,13 @@ class SnapshotManager:
             job.slice_lost(now_ms)
 
     def slice_rejected(self, number: int, why: str, now_ms: int) -> None:
-        """Abandon the job: the application cannot provide its state, or the peer's file is gone."""
+        """Abandon the job: the server cannot provide its state, or the peer's file is gone."""
         job = self._job
         if job is not None and job.number == number and not job.is_complete:
             self._give_up(job, why, now_ms)
 
-    def application_changed(self, now_ms: int) -> None:
-        """Abandon an incomplete local snapshot, because the application is gone or was replaced."""
+    def server_changed(self, now_ms: int) -> None:
+        """Abandon an incomplete local snapshot, because the server is gone or was replaced."""
         job = self._job
         if job is not None and job.source is None and not job.is_complete:
             self._give_up(job, "the application went away", now_ms)
@@ -371,7 +371,7 @@ class SnapshotManager:
             self._shrinking.usage = usage
 
     def follow_state(self, size_bytes: int | None, log_bytes: int) -> None:
-        """Note the size that the application reports for its state, if any."""
+        """Note the size that the server reports for its state, if any."""
         self.space.size_bytes = size_bytes
         self._log_size.follow_state(
             log_bytes,
@@ -401,7 +401,7 @@ class SnapshotManager:
 
     def take_need_to_remove_spare(self, needed_after: LogIndex, log_bytes: int, now_ms: int) -> bool:
         """Whether to compact up to the newest snapshot, because the older files are far larger than the state. The
-        application and the upload need the entries after `needed_after`. The caller must act on the answer."""
+        server and the upload need the entries after `needed_after`. The caller must act on the answer."""
         is_spare_needed = needed_after < self._stored_index or self._renew_after is not None
         if self._shrinking is None or is_spare_needed or self._job is not None:
             return False
@@ -412,7 +412,7 @@ class SnapshotManager:
         return self._log_size.bytes_since_snapshot(log_bytes)
 
     def should_release(self, needed_after: LogIndex) -> bool:
-        """Whether to drop from memory the entries that the newest snapshot covers: they are many, and the application
+        """Whether to drop from memory the entries that the newest snapshot covers: they are many, and the server
         and the upload need only the entries after `needed_after`."""
         is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
         return is_much and needed_after >= self._stored_index

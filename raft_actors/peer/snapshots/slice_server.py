@@ -1,4 +1,4 @@
-"""Answers the requests for *slices* (byte ranges) of a peer's snapshot files, from other peers and its application."""
+"""Answers the requests for *slices* (byte ranges) of a peer's snapshot files, from other peers and its server."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class SliceServer:
     def read(self, request: SliceRequest) -> tuple[Slice, bytes] | None:
         """Returns the slice; None without that snapshot.
 
-        An unreadable file is replaced from the application's memory. If the application needs the file itself, the
+        An unreadable file is replaced from the server's memory. If the server needs the file itself, the
         process ends, and the restart recovers from the previous snapshot.
         """
         if request.cluster_id != self._cluster_id:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import MachineSource
 from raft_actors.core.types import MemberId
 from raft_actors.peer.engine import PeerEngine
@@ -44,9 +44,9 @@ class SimulatedMember(ServersMember):
         return None if self.peer is None else self.peer.engine
 
     @property
-    def host(self) -> ApplicationHost | None:
-        """The running server's host."""
-        return None if self.application is None else self.application.host
+    def applier(self) -> Applier | None:
+        """The running server's applier."""
+        return None if self.application is None else self.application.applier
 
     # -- faults -------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""A server process on the timeline: the real `ApplicationServer`, with simulated clocks, sockets and Ray calls."""
+"""A server process on the timeline: the real `Server`, with simulated clocks, sockets and Ray calls."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import MachineSource
 from raft_actors.application.ports import LinkToPeer, settle
-from raft_actors.application.server import ApplicationServer
+from raft_actors.application.server import Server
 from raft_actors.application.settings import HostLimits
 from raft_actors.application.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
 from raft_actors.application.snapshot_sender import SnapshotSender
@@ -67,7 +67,7 @@ class ServerProcess(LoopProcess):
         member: ServersMember,
         machine: MachineSource,
         limits: HostLimits | None = None,
-        server_class: type[ApplicationServer] | None = None,
+        server_class: type[Server] | None = None,
     ) -> None:
         self._world = world = member.world
         super().__init__(f"s{member.member_id}", world.timeline, member.clock)
@@ -78,20 +78,20 @@ class ServerProcess(LoopProcess):
         self._open_calls: dict[object, Fail] = {}
         self._watched: TimedPeer | None = None
         """The peer process to which this server last attached."""
-        server_class = server_class or (ApplicationServer if world.has_user_class else StoreServer)
+        server_class = server_class or (Server if world.has_user_class else StoreServer)
         self.server = server_class(world.genesis.group, member.number, machine, limits, self, _LoudFailures())
         self._methods = self.server.client_methods()
         self.server.begin_checks()
         self.spawn(self.server.attach_for_ever())
 
     @property
-    def host(self) -> ApplicationHost | None:
-        return self.server.host
+    def applier(self) -> Applier | None:
+        return self.server.applier
 
     @property
     def machine(self) -> Any:
         """The state machine; None while the server has no state."""
-        return None if self.server.host is None else self.server.host.machine
+        return None if self.server.applier is None else self.server.applier.machine
 
     def receive(self, method: str, data: bytes, reply: Reply, fail: Fail) -> None:
         """Serves a client's call. `fail` is called if the server has no answer, or ends before it replies."""
@@ -168,7 +168,7 @@ class ServerProcess(LoopProcess):
 
     # -- restoring ----------------------------------------------------------------------------------------------------
 
-    async def restore(self, restore: Restore, make_host: Callable[[], ApplicationHost]) -> ApplicationHost:
+    async def restore(self, restore: Restore, make_applier: Callable[[], Applier]) -> Applier:
         observer, member_id = self._world.observer, self.member.member_id
         download = SnapshotDownload(restore, DirectoryId(self.random_bytes(DIRECTORY_ID_BYTES)), self.now_s())
         chunks: list[memoryview] = []
@@ -183,10 +183,10 @@ class ServerProcess(LoopProcess):
             # As an event of its own, because a test may kill this process there.
             self._timeline.after(0, self, observer.snapshot_step, member_id, SnapshotStep.RESTORING)
         await self.pass_time(self._world.step_us())
-        host = make_host()
-        host.restore(chunks)
-        self._timeline.after(0, self, observer.restored, member_id)  # by then the server has adopted the host
-        return host
+        applier = make_applier()
+        applier.restore(chunks)
+        self._timeline.after(0, self, observer.restored, member_id)  # by then the server has adopted the applier
+        return applier
 
     async def _fetch(self, request: SliceRequest) -> FoundSlice | None:
         """Calls the peer's actor for a slice. Returns None if the call or the slice is lost. Raises `SnapshotGone`."""

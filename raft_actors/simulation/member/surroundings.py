@@ -116,7 +116,7 @@ class Surroundings(ABC):
         return decode(content)
 
     def carried(self, codec: Codec[T], message: T) -> T:
-        """Returns the message as the other end of the socket between a peer and its application reads it."""
+        """Returns the message as the other end of the socket between a peer and its server reads it."""
         return codec.decode(codec.encode(message))
 
     def loses_a_reference(self) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.environment import ApplicationLink
+from raft_actors.peer.environment import LinkToServer
 from raft_actors.protocol.application_messages import ReadAnswer, ReadRequest
 from raft_actors.simulation.member.peer import PeerProcess
 from raft_actors.simulation.member.surroundings import PeerCall, TimedMember, TimedSurroundings
@@ -25,7 +25,7 @@ class TimedPeer(PeerProcess):
     def __init__(
         self, member: TimedMember, storage: Storage, make_engine: Callable[..., PeerEngine] = PeerEngine
     ) -> None:
-        self.open_links: list[ApplicationLink] = []
+        self.open_links: list[LinkToServer] = []
         """The connections of servers, attached or not."""
         self._timers: SimulatedTimers | None = None
         """None while the engine is being created."""
@@ -61,7 +61,7 @@ class TimedPeer(PeerProcess):
         if self.open_requests:
             self._timers.request_waits(self.member.clock.now_ms())
 
-    def application_reads(self, request: ReadRequest, known: Callable[[ReadAnswer | None], object]) -> None:
+    def server_reads(self, request: ReadRequest, known: Callable[[ReadAnswer | None], object]) -> None:
         """Like `read`, but abandons a read that no majority confirms in time."""
         assert self._timers is not None, "a process that is being created gets no request"
         read_id = self.read(request, known)

@@ -1,4 +1,4 @@
-"""The transfer of snapshot slices between a simulated peer, its application and other peers."""
+"""The transfer of snapshot slices between a simulated peer, its server and other peers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class SliceTransfers:
         self._lost_job = None
 
     def given(self, asked: AskSlice, given: FoundSlice | SliceRejected) -> None:
-        """Handles the application's answer."""
+        """Handles the server's answer."""
         if isinstance(given, SliceRejected):
             self._rejected(given.job, given.why)
         elif asked.by_reference and self._world.loses_a_reference():

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raft_actors.application import settings
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv import config
@@ -74,23 +74,23 @@ def _read_slice(data: bytes) -> tuple[Slice, bytes]:
 
 
 def _state() -> bytes:
-    """Returns the snapshot of a host with sessions, results and commands."""
-    host = ApplicationHost(Journal(), settings.SessionLimits())
-    host.attach(EPOCH)
+    """Returns the snapshot of an applier with sessions, results and commands."""
+    applier = Applier(Journal(), settings.SessionLimits())
+    applier.attach(EPOCH)
     for index in range(1, 6):
-        apply(host, index, entry(batch(1, b"x", by="ab"[index % 2], opens=index)))
-    return b"".join(host.snapshot(Provenance(computed_by=DIRECTORY, agreed=HASH_POINT)))
+        apply(applier, index, entry(batch(1, b"x", by="ab"[index % 2], opens=index)))
+    return b"".join(applier.snapshot(Provenance(computed_by=DIRECTORY, agreed=HASH_POINT)))
 
 
-def _restored(data: bytes) -> ApplicationHost:
-    host = ApplicationHost(Journal(), settings.SessionLimits())
-    host.restore([memoryview(data)])
-    return host
+def _restored(data: bytes) -> Applier:
+    applier = Applier(Journal(), settings.SessionLimits())
+    applier.restore([memoryview(data)])
+    return applier
 
 
-def _written(host: ApplicationHost) -> bytes:
-    assert host.provenance is not None, "a snapshot says who computed it"
-    return b"".join(host.snapshot(host.provenance))
+def _written(applier: Applier) -> bytes:
+    assert applier.provenance is not None, "a snapshot says who computed it"
+    return b"".join(applier.snapshot(applier.provenance))
 
 
 _BATCHES: Final = (
@@ -181,5 +181,5 @@ APPLICATION: Final = (
         encode=lambda read: encode_slice(*read),
         samples=(encode_slice(describe(_AT, 70_000, b"state", ends=True), b"state"),),
     ),
-    Decoder(name="state of a host", decode=_restored, errors=(Malformed,), encode=_written, samples=(_state(),)),
+    Decoder(name="state of an applier", decode=_restored, errors=(Malformed,), encode=_written, samples=(_state(),)),
 )

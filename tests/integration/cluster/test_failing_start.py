@@ -16,7 +16,7 @@ import ray
 import raft_actors
 from raft_actors import kv
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.application.server import ApplicationServer
+from raft_actors.application.server import Server
 from raft_actors.cluster.caller import group as group_module
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.kv.cli.doctor import examine
@@ -48,7 +48,7 @@ class CannotBeCreated(ApplicationActor):
         raise ValueError("planted")
 
 
-class FailingServer(ApplicationServer):
+class FailingServer(Server):
     def submit(self, data: bytes, reply: object) -> None:
         raise ValueError("planted")
 

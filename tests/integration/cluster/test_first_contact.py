@@ -32,7 +32,7 @@ NOT_FOR_CALLERS = tuple(
     f"raft_actors.{prefix}"
     for prefix in (
         *("peer", "storage", "cluster", "faults", "kv.server", "kv.lifecycle", "relay.actor", "relay.relayed_calls"),
-        *("application.actor", "application.host", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
+        *("application.actor", "application.applier", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
     )
 )
 

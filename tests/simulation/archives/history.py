@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.settings import decode_settings
 from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.points import Point
@@ -54,11 +54,11 @@ def replay(chunks: Sequence[bytes] | None, entries: Sequence[Entry]) -> History:
     """Returns what a snapshot and the entries behind it add up to."""
     settings = decode_settings(SETTINGS)
     store = KVMachine.from_settings(settings.machine)
-    host = ApplicationHost(store, settings.sessions)
+    applier = Applier(store, settings.sessions)
     if chunks is not None:
-        host.restore(map(memoryview, chunks))
-    host.attach(_EPOCH)
-    host.apply(Apply(epoch=_EPOCH, first_index=LogIndex(host.applied_index + 1), entries=tuple(entries)))
+        applier.restore(map(memoryview, chunks))
+    applier.attach(_EPOCH)
+    applier.apply(Apply(epoch=_EPOCH, first_index=LogIndex(applier.applied_index + 1), entries=tuple(entries)))
     return history_of(store)
 
 

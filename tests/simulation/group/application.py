@@ -1,4 +1,4 @@
-"""An application that a test steps by hand: it calls the real `ApplicationHost`, without a server's timers."""
+"""An application that a test steps by hand: it calls the real `Applier`, without a server's timers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_sender import SnapshotSender
 from raft_actors.core.types import LogIndex
@@ -27,7 +27,7 @@ class SteppedApplication:
         """`make_machine` makes an empty state machine from the machine's settings."""
         self.member = member
         self.machine: Any = None
-        self.host: ApplicationHost | None = None
+        self.applier: Applier | None = None
         self._world = member.world
         self._make_machine = make_machine
         self._limits = limits or HostLimits()
@@ -43,13 +43,13 @@ class SteppedApplication:
         """Returns the request with which this application attaches under a new epoch."""
         self._epoch = epoch
         self._snapshots.peer_gone()  # each process of the peer numbers its jobs again
-        host = self.host
+        applier = self.applier
         request = application_messages.Attach(
             epoch=epoch,
             cluster_id=self._cluster_id,
-            applied_index=host.applied_index if host is not None else LogIndex(0),
-            hash_points=host.hash_points() if host is not None else (),
-            provenance=host.provenance if host is not None else None,
+            applied_index=applier.applied_index if applier is not None else LogIndex(0),
+            hash_points=applier.hash_points() if applier is not None else (),
+            provenance=applier.provenance if applier is not None else None,
         )
         return self._world.carried(application_messages.ATTACH, request)
 
@@ -59,30 +59,32 @@ class SteppedApplication:
         self._cluster_id = answer.cluster_id
         if isinstance(answer, Restore):
             self.detach()
-            self.machine = self.host = None
+            self.machine = self.applier = None
             return
         assert self._epoch is not None, "attached without having asked"
-        host = self.host or self._new_host(answer.settings)
-        assert answer.first_index == host.applied_index + 1, f"applied {host.applied_index}, and was told {answer}"
-        host.attach(self._epoch)
+        applier = self.applier or self._new_applier(answer.settings)
+        assert answer.first_index == applier.applied_index + 1, (
+            f"applied {applier.applied_index}, and was told {answer}"
+        )
+        applier.attach(self._epoch)
         self.deliver()
 
     def detach(self) -> None:
         """Ends the attachment, and answers the callers that depended on it."""
-        if self.host is not None:
-            self.host.detach()
+        if self.applier is not None:
+            self.applier.detach()
             self.deliver()
 
     def restore(self, settings: bytes, state: Iterable[memoryview]) -> None:
         """Continues from a snapshot. The application must then attach again."""
-        self._new_host(settings).restore(state)
+        self._new_applier(settings).restore(state)
         self._world.observer.restored(self.member.member_id)
 
-    def _new_host(self, settings: bytes) -> ApplicationHost:
+    def _new_applier(self, settings: bytes) -> Applier:
         decoded = decode_settings(settings)
         self.machine = self._make_machine(decoded.machine)
-        self.host = ApplicationHost(self.machine, decoded.sessions, self._limits)
-        return self.host
+        self.applier = Applier(self.machine, decoded.sessions, self._limits)
+        return self.applier
 
     # -- the peer's messages ------------------------------------------------------------------------------------------
 
@@ -90,21 +92,21 @@ class SteppedApplication:
         """Applies committed entries."""
         frames = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         answer: application_messages.ApplyAnswer = application_messages.WrongEpoch()
-        if (host := self.host) is not None:
+        if (applier := self.applier) is not None:
             try:
-                applied = host.apply(application_messages.decode_apply(b"".join(frames)))
+                applied = applier.apply(application_messages.decode_apply(b"".join(frames)))
                 assert applied is not None, "an apply call without a time limit was interrupted"
                 answer = applied
             except ApplicationStopped:
-                assert host.stopped is not None, "stopped without saying why"
-                answer = host.stopped
+                assert applier.stopped is not None, "stopped without saying why"
+                answer = applier.stopped
             self.deliver()
         return self._world.carried(application_messages.APPLY_ANSWER, answer)
 
     def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
         """The peer no longer leads."""
-        if self.host is not None:
-            self.host.leadership_lost(self._world.carried(application_messages.LEADERSHIP_LOST, news))
+        if self.applier is not None:
+            self.applier.leadership_lost(self._world.carried(application_messages.LEADERSHIP_LOST, news))
             self.deliver()
 
     def give_slice(self, asked: AskSlice) -> FoundSlice | SliceRejected:
@@ -112,21 +114,23 @@ class SteppedApplication:
         given: list[FoundSlice | SliceRejected] = []
         link = SimpleNamespace(slice=lambda _job, *found: given.append(found), reject_slice=given.append)
         with contextlib.suppress(StopIteration):  # the coroutine waits for nothing
-            self._snapshots.give(self.host, self._world.carried(application_messages.ASK_SLICE, asked), link).send(None)
+            self._snapshots.give(self.applier, self._world.carried(application_messages.ASK_SLICE, asked), link).send(
+                None
+            )
         return given[0]
 
     # -- callers ------------------------------------------------------------------------------------------------------
 
     def ticket(self, known: Callable[[Any], object]) -> Ticket:
-        """Returns a new ticket for a call to the host. `known` gets its answer."""
+        """Returns a new ticket for a call to the applier. `known` gets its answer."""
         self._tickets += 1
         ticket = Ticket(self._tickets)
         self._waiting[ticket] = known
         return ticket
 
     def deliver(self) -> None:
-        """Hands the host's new answers to the callers. A second answer raises `KeyError`."""
-        if self.host is not None:
-            for answers in self.host.take_answers():
+        """Hands the applier's new answers to the callers. A second answer raises `KeyError`."""
+        if self.applier is not None:
+            for answers in self.applier.take_answers():
                 for ticket, answer in answers:
                     self._waiting.pop(ticket)(answer)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import Any
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId
 from raft_actors.peer.engine import PeerEngine
@@ -69,9 +69,9 @@ class Member(InvitableMember):
         return None if self.peer is None else self.peer.engine
 
     @property
-    def host(self) -> ApplicationHost | None:
-        """The running application's host."""
-        return None if self.application is None else self.application.host
+    def applier(self) -> Applier | None:
+        """The running application's applier."""
+        return None if self.application is None else self.application.applier
 
     def _run_peer(self, storage: Storage) -> None:
         self.peer = self._new_peer(storage)

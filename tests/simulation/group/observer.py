@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.reads import ReadLease
 from raft_actors.core.effects import Record
 from raft_actors.core.entries import SnapshotMeta
@@ -107,5 +107,5 @@ class CheckingObserver(Observer):
         if type(answer) is Done:
             self.checks.done(answer.index, answer.term, server.link.peer.engine.state.directory_id, server.name)
 
-    def read_lease_answered(self, member: MemberId, host: ApplicationHost, lease: ReadLease) -> None:
-        self.checks.read_leases.granted(f"s{member}", host, lease, self.members[member].clock)
+    def read_lease_answered(self, member: MemberId, applier: Applier, lease: ReadLease) -> None:
+        self.checks.read_leases.granted(f"s{member}", applier, lease, self.members[member].clock)

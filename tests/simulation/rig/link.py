@@ -16,7 +16,7 @@ RESTORE_BYTES = 100
 
 
 class DirectLink:
-    """Implements `ApplicationLink` for one peer process. A message goes to the application that runs at its turn."""
+    """Implements `LinkToServer` for one peer process. A message goes to the application that runs at its turn."""
 
     def __init__(self, peer: AdministeredPeer) -> None:
         self.waiting: list[tuple[ApplyCall, ApplyDone] | LeadershipLost | AskSlice] = []
@@ -28,8 +28,8 @@ class DirectLink:
         self.waiting.append((call, done))
 
     def proposal_rejected(self, number: int, rejection: ProposeRejection) -> None:
-        if self._member.host is not None:
-            self._member.host.proposal_rejected(number, rejection)
+        if self._member.applier is not None:
+            self._member.applier.proposal_rejected(number, rejection)
 
     def close(self) -> None:
         if self._member.application is not None:

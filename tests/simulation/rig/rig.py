@@ -83,14 +83,14 @@ class Group(SteppedGroup):
     def submit(self, number: int, *attempts: Attempt) -> list[Pending[Answer]]:
         """Submits clients' attempts to this member's application."""
         member, submitted = self._member(number), [Pending[Answer]() for _ in attempts]
-        application, host = member.application, member.host
+        application, applier = member.application, member.applier
         assert application is not None, f"member {number} has no application"
-        assert host is not None, f"member {number} has no state"
+        assert applier is not None, f"member {number} has no state"
         for attempt, pending in zip(attempts, submitted, strict=True):
-            host.submit(ticket := application.ticket(pending.end), attempt, NEVER_MS)
+            applier.submit(ticket := application.ticket(pending.end), attempt, NEVER_MS)
         now_ms = ticket * LATE_MS  # every earlier round is late, so these attempts wait for none
-        while (proposal := host.next_proposal(now_ms=now_ms)) is not None:
-            self._event(member, lambda _: self.peer(number).application_proposes(self._links[number], proposal))
+        while (proposal := applier.next_proposal(now_ms=now_ms)) is not None:
+            self._event(member, lambda _: self.peer(number).server_proposes(self._links[number], proposal))
         application.deliver()
         return submitted
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application import host
+from raft_actors.application import applier
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.application_messages import InDoubt, Started
 from tests.simulation.rig.rig import Group
@@ -28,14 +28,14 @@ class Wrong(Journal):
 
 @pytest.fixture(autouse=True)
 def members_compare_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host, "HASH_POINT_INTERVAL", INTERVAL)
+    monkeypatch.setattr(applier, "HASH_POINT_INTERVAL", INTERVAL)
 
 
 def group_of(size: int = 3, *, wrong: int) -> Group:
     group = Group(size)
     application = group.members[MemberId(wrong)].application
     assert application is not None
-    replace_machine(application.host, Wrong())
+    replace_machine(application.applier, Wrong())
     group.checks.known_to_differ.add(MemberId(wrong))
     return group
 
@@ -144,7 +144,7 @@ class TestFewEntries:
         group = Group(3)
         for member_id, member in group.members.items():
             assert member.application is not None
-            replace_machine(member.application.host, Unique())
+            replace_machine(member.application.applier, Unique())
             group.checks.known_to_differ.add(member_id)
         group.elect(1)
         group.propose(1, b"x")

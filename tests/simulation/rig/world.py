@@ -353,4 +353,4 @@ class SteppedGroup(Surroundings):
 
 
 def _applied_index(member: Member) -> int:
-    return 0 if member.host is None else member.host.applied_index
+    return 0 if member.applier is None else member.applier.applied_index

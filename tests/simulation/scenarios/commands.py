@@ -240,7 +240,7 @@ def _read(scene: Scene, words: list[str]) -> None:
 def _give_up(scene: Scene, words: list[str]) -> None:
     """`give-up 1`: times out all requests that wait at the application of 1."""
     application = scene.application(words[0])
-    application.host.expire(NEVER_MS)
+    application.applier.expire(NEVER_MS)
     application.deliver()
 
 
@@ -270,9 +270,9 @@ class _Wrong(Journal):
 def _miscompute(scene: Scene, words: list[str]) -> None:
     """`miscompute 1`: from now on the state machine of 1 computes something else than the others."""
     for word in words:
-        host, machine = scene.application(word).host, _Wrong()
+        applier, machine = scene.application(word).applier, _Wrong()
         machine.commands = list(scene.application(word).machine.commands)
-        replace_machine(host, machine)
+        replace_machine(applier, machine)
         scene.group.checks.known_to_differ.add(MemberId(int(word)))
 
 

@@ -12,8 +12,8 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from raft_actors.application import host
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application import applier
+from raft_actors.application.applier import Applier
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import TransferEnded
@@ -40,11 +40,11 @@ class Asked:
 
     label: str
     member: Member
-    host: ApplicationHost | None
+    applier: Applier | None
     """The state at which the request waits. If the application dies or drops it, there is no answer."""
     peer: AdministeredPeer | None
     """A read ends with the peer that it was sent to."""
-    at_host: Pending[Any] | None = None
+    at_applier: Pending[Any] | None = None
     """None: a read that the peer has not confirmed."""
     read: Pending[ReadAnswer] | None = None
 
@@ -76,8 +76,8 @@ class Scene:
         learners = [int(number) for number in options.pop("learners", "").split(",") if number]
         disks: Disks = {"memory": MemoryDisks, "faulty": FaultyDisks}[options.pop("disks", "memory")]()
         if "compare" in options:
-            self.monkeypatch.setattr(host, "HASH_POINT_INTERVAL", int(options.pop("compare")))
-            self.monkeypatch.setattr(host, "HASH_POINT_PERIOD_MS", 10**12)
+            self.monkeypatch.setattr(applier, "HASH_POINT_INTERVAL", int(options.pop("compare")))
+            self.monkeypatch.setattr(applier, "HASH_POINT_PERIOD_MS", 10**12)
         numbers = {option: int(value) for option, value in options.items()}
         of_sessions = {option: numbers.pop(option) for option in list(numbers) if option in SESSION_LIMITS}
         self._group = Group(
@@ -109,16 +109,16 @@ class Scene:
     def submit(self, number: int, labels: list[str], attempts: list[Attempt]) -> None:
         """These attempts reach the application of a member at once."""
         member = self.group.members[MemberId(number)]
-        host = member.host
+        applier = member.applier
         for label, pending in zip(labels, self.group.submit(number, *attempts), strict=True):
-            self.asked.append(Asked(label=label, member=member, host=host, peer=member.peer, at_host=pending))
+            self.asked.append(Asked(label=label, member=member, applier=applier, peer=member.peer, at_applier=pending))
 
     def read(self, number: int) -> None:
         """Starts a linearizable read of all applied commands at this member."""
         member = self.group.members[MemberId(number)]
         self.read_count += 1
         label = f"read {self.read_count}"
-        asked = Asked(label=label, member=member, host=member.host, peer=member.peer)
+        asked = Asked(label=label, member=member, applier=member.applier, peer=member.peer)
         asked.read = self.group.read(number)
         self.asked.append(asked)
 
@@ -141,20 +141,20 @@ class Scene:
                 self.group.log_event(f"{asked.label} at {asked.member.member_id}: {news}")
 
     def _ended(self, asked: Asked) -> str | None:
-        application, host = asked.member.application, asked.member.host
-        if asked.at_host is None:
+        application, applier = asked.member.application, asked.member.applier
+        if asked.at_applier is None:
             assert asked.read is not None
             answer = asked.read.answer
             if answer is None:
                 return None if asked.member.peer is asked.peer else "no answer, its peer is gone"
-            if not isinstance(answer, ReadAt) or application is None or host is None:
+            if not isinstance(answer, ReadAt) or application is None or applier is None:
                 return str(answer)
-            asked.host, asked.at_host = host, Pending()
-            host.read(application.ticket(asked.at_host.end), [b""], answer.index, NEVER_MS)
+            asked.applier, asked.at_applier = applier, Pending()
+            applier.read(application.ticket(asked.at_applier.end), [b""], answer.index, NEVER_MS)
             application.deliver()
-        if host is None or host is not asked.host:
+        if applier is None or applier is not asked.applier:
             return "no answer, its application is gone"
-        ended = asked.at_host.answer
+        ended = asked.at_applier.answer
         if isinstance(ended, Done):
             return f"{_plain(ended.results)}, entry {ended.index} of term {ended.term}"
         if isinstance(ended, QueryDone):

@@ -1,4 +1,4 @@
-"""A simulated client process: runs random operations through the real `ClientEngine`, and reports
+"""A simulated client process: runs random operations through the real `Batcher`, and reports
 them to the checks.
 """
 
@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raft_actors.analysis.checker.history import UNSEEN, Deleted, Found, Mismatch, Outcome, Result, Written
-from raft_actors.client.engine import ClientEngine
+from raft_actors.client.batcher import Batcher
 from raft_actors.client.operation import Operation, OperationKind, ServerCall
 from raft_actors.client.operation import Result as Answer
 from raft_actors.errors import OperationError
@@ -95,9 +95,9 @@ class ClientProcess(SimulatedProcess):
         super().__init__(label)
         self.world = world
         self.clock = SkewedClock(world.timeline, start_ms=5_000, rate=1000)
-        self.engine = ClientEngine(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
+        self.batcher = Batcher(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
         self._known = tuple(member.member_id for member in world.genesis.configuration.members)
-        self.engine.set_members(self._known)
+        self.batcher.set_members(self._known)
         self.under_way: dict[int, Wanted] = {}
         self._versions: dict[str, int] = {}
         """The last seen version of each key."""
@@ -132,7 +132,7 @@ class ClientProcess(SimulatedProcess):
             if known != self._known:
                 self._known = known
                 self.world.watch.count("clients learned other members")
-            self.engine.set_members(known)
+            self.batcher.set_members(known)
         self._refresh_members_later()
 
     # -- users --------------------------------------------------------------------------------------------------------
@@ -193,11 +193,11 @@ class ClientProcess(SimulatedProcess):
 
     def begin_operation(self, operation: Operation) -> None:
         """Starts an operation whose waiter is a key of `under_way`, or a callback."""
-        self.engine.begin([operation])
+        self.batcher.begin([operation])
         self._pump()
 
     def _report_ended(self) -> None:
-        for ended in self.engine.take_ended():
+        for ended in self.batcher.take_ended():
             for operation, answer in ended.results.items():
                 if callable(operation.waiter):
                     operation.waiter(answer)
@@ -230,13 +230,13 @@ class ClientProcess(SimulatedProcess):
     # -- the sender thread --------------------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        engine = self.engine
+        batcher = self.batcher
         now_ms = self.clock.now_ms()
-        engine.tick(now_ms)
-        for call in engine.next_calls(now_ms):
+        batcher.tick(now_ms)
+        for call in batcher.next_calls(now_ms):
             self._call(call, now_ms)
         self._report_ended()
-        tick_ms = engine.next_tick_ms(now_ms)
+        tick_ms = batcher.next_tick_ms(now_ms)
         if tick_ms is not None:
             delay_us = max(1000, self.clock.until_us(tick_ms))
             at_us = self._timeline.now_us + delay_us
@@ -254,13 +254,13 @@ class ClientProcess(SimulatedProcess):
         if call.batch is not None:
             world.watch.batch_sent(call.batch)
         if server.application is None and world.rng.random() < 0.3:
-            self.engine.not_sent(call.number, now_ms)  # Ray knows already that it is gone
+            self.batcher.not_sent(call.number, now_ms)  # Ray knows already that it is gone
             return
         done = partial(self._answered, call.number)
         world.call(self.name, call.member_id, call.kind.method, call.data, done, process=self)
 
     def _answered(self, number: int, data: bytes | None) -> None:
-        self.engine.answered(number, data, self.clock.now_ms())
+        self.batcher.answered(number, data, self.clock.now_ms())
         self._pump()
 
     # -- its end ------------------------------------------------------------------------------------------------------

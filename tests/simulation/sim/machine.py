@@ -69,7 +69,7 @@ class WatchedMachine:
         return results
 
     def apply(self, index: int, command: bytes) -> bytes:
-        raise AssertionError("the host has a machine that takes batches")
+        raise AssertionError("the applier has a machine that takes batches")
 
     def snapshot(self) -> Iterator[bytes]:
         return self.machine.snapshot()
@@ -103,7 +103,7 @@ class WatchedServer(ServerProcess):
     member: FaultyMember
 
     def __init__(self, member: FaultyMember) -> None:
-        super().__init__(member, partial(WatchedMachine, member=member), member.world.options.host, CountingServer)
+        super().__init__(member, partial(WatchedMachine, member=member), member.world.options.applier, CountingServer)
 
     def receive(self, method: str, data: bytes, reply: Reply, fail: Fail) -> None:
         batch, codec = (decode_submit(data)[0].batch, ANSWER) if method == "submit" else (None, QUERY_ANSWER)
@@ -120,10 +120,10 @@ class WatchedServer(ServerProcess):
         return link
 
     def _read(self, send: Callable[[ReadRequest, Known], None], request: ReadRequest, ended: Known) -> None:
-        host, lease = self.host, self.host.read_lease
+        applier, lease = self.applier, self.applier.read_lease
 
         def answered(answer: ReadAnswer | None) -> None:
             ended(answer)
-            self._world.observer.read_lease_answered(self.member.member_id, host, lease)
+            self._world.observer.read_lease_answered(self.member.member_id, applier, lease)
 
         send(request, answered if isinstance(request, AskReadLease) else ended)

@@ -112,7 +112,7 @@ class Options:
     segment_bytes_max: int
     config: RaftConfig
     sessions: SessionLimits
-    host: HostLimits
+    applier: HostLimits
     client: ClientLimits
     keys: int
     operation_gap_us: Range
@@ -185,7 +185,7 @@ CALM: Final[dict[str, Any]] = {
     "compare_every": 1024,
     "config": RaftConfig(),
     "sessions": SessionLimits(),
-    "host": HostLimits(),
+    "applier": HostLimits(),
     "client": ClientLimits(),
 }
 """Replaces drawn options: three members with the default settings, no faults, and a client that waits for a test."""
@@ -242,7 +242,7 @@ def draw(rng: random.Random) -> Options:
         segment_bytes_max=rng.choice((300, 1000, 4000, 64 * 1024)),
         config=config,
         sessions=sessions,
-        host=_draw_host_limits(rng),
+        applier=_draw_host_limits(rng),
         client=_draw_client_limits(rng, sessions, slow=slow),
         keys=rng.choice((8, 16, 32) if crowded else (1, 2, 2, 4)),
         operation_gap_us=rng.choice(CROWDED_GAPS_US if crowded else GAPS_US),

@@ -105,7 +105,7 @@ class Rest:
         leaders, terms = [], set()
         for member in self._world.whole_members():
             engine = member.engine
-            if engine is None or member.host is None:
+            if engine is None or member.applier is None:
                 return f"member {member.member_id} is down"
             terms.add(engine.state.current_term)
             if engine.state.role is Role.LEADER:
@@ -120,15 +120,15 @@ class Rest:
             return lacking
         ends, committed = set(), self._world.checks.committed_count
         for member in self._world.whole_members():
-            engine, host = member.engine, member.host
+            engine, applier = member.engine, member.applier
             assert engine is not None, "it has just been seen"
-            assert host is not None, "it has just been seen"
+            assert applier is not None, "it has just been seen"
             state = engine.state
             ends.add(state.log.last)
-            if (state.commit_index, host.applied_index, state.log.last.index) != (committed,) * 3:
+            if (state.commit_index, applier.applied_index, state.log.last.index) != (committed,) * 3:
                 return (
                     f"member {member.member_id} has {state.log.last.index} entries, committed {state.commit_index}, "
-                    f"applied {host.applied_index} of {committed}"
+                    f"applied {applier.applied_index} of {committed}"
                 )
         return None if len(ends) == 1 else f"logs differ: {sorted(ends)}"
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import pytest
 
 from raft_actors.analysis.checker.history import Found, Op, Outcome, Result, Written
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.sessions import AppliedBatch
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.types import LogIndex, MemberId
@@ -22,7 +22,7 @@ from tests.simulation.group.checks import Checks, bounds, clients, machines
 from tests.simulation.group.checks.clients import NOTHING
 from tests.simulation.rig.rig import Group
 from tests.simulation.sim.world import Simulation, WorldFailed
-from tests.support.application.builders import apply, attached_host, attempt, batch, entry, submit
+from tests.support.application.builders import apply, attached_applier, attempt, batch, entry, submit
 from tests.support.simulation.broken_worlds import (
     breaks,
     group_at_rest,
@@ -35,10 +35,10 @@ from tests.support.simulation.broken_worlds import (
 pytestmark = pytest.mark.cpu_only
 
 
-def host_of(group: Group, number: int) -> ApplicationHost:
-    host = member(group, number).host
-    assert host is not None
-    return host
+def applier_of(group: Group, number: int) -> Applier:
+    applier = member(group, number).applier
+    assert applier is not None
+    return applier
 
 
 # -- machines and clients ---------------------------------------------------------------------------------------------
@@ -47,14 +47,14 @@ def host_of(group: Group, number: int) -> ApplicationHost:
 class TestMachines:
     def test_detects_a_falling_applied_index(self) -> None:
         group = group_at_rest()
-        host_of(group, 2).applied_index = LogIndex(0)
+        applier_of(group, 2).applied_index = LogIndex(0)
         with breaks("monotonic applied"):
             run_checks(group, 2)
 
     def test_detects_an_uncommitted_entry_being_applied(self) -> None:
         group = group_at_rest()
         second_entry(group)
-        host_of(group, 1).applied_index = LogIndex(2)
+        applier_of(group, 1).applied_index = LogIndex(2)
         with breaks("applied is committed"):
             run_checks(group, 1)
 
@@ -328,38 +328,40 @@ def assert_verdict(checked: Checks, is_legal: bool) -> None:
 
 # -- queues -----------------------------------------------------------------------------------------------------------
 
-HOST_QUEUES: Final[dict[str, Callable[[ApplicationHost], object]]] = {
-    "waiting callers, 1 wait": lambda host: setattr(host._proposals, "waiting_count", 2),
-    "waiting attempts": lambda host: wait_for(host, tickets=3),
-    "commands of waiting": lambda host: setattr(first_waiting(host), "attempt", attempt(2, b"", b"", b"")),
-    "bytes of waiting": lambda host: setattr(first_waiting(host), "attempt", attempt(2, bytes(100))),
-    "open proposals": lambda host: host._proposals._in_flight.update(dict.fromkeys(range(3), (first_waiting(host),))),
-    "remembered attempts": lambda host: host._proposals._ended._keys.update(dict.fromkeys(range(3))),  # type: ignore[arg-type]
-    "hash points": lambda host: host._state_hash._hash_points.update(dict.fromkeys(range(3), b"")),  # type: ignore[arg-type]
-    "waiting reads": lambda host: host._reads._heap.extend([None] * 3),  # type: ignore[list-item]
-    "sessions": lambda host: host._sessions._sessions.update(dict.fromkeys(range(3), first_session(host))),  # type: ignore[arg-type]
-    "results of a session": lambda host: keep_results(host, 4, b""),
-    "bytes of a session": lambda host: keep_results(host, 3, bytes(500)),
-    "counts 0 results, 1 are kept": lambda host: setattr(first_session(host), "command_count", 0),
+HOST_QUEUES: Final[dict[str, Callable[[Applier], object]]] = {
+    "waiting callers, 1 wait": lambda applier: setattr(applier._proposals, "waiting_count", 2),
+    "waiting attempts": lambda applier: wait_for(applier, tickets=3),
+    "commands of waiting": lambda applier: setattr(first_waiting(applier), "attempt", attempt(2, b"", b"", b"")),
+    "bytes of waiting": lambda applier: setattr(first_waiting(applier), "attempt", attempt(2, bytes(100))),
+    "open proposals": lambda applier: applier._proposals._in_flight.update(
+        dict.fromkeys(range(3), (first_waiting(applier),))
+    ),
+    "remembered attempts": lambda applier: applier._proposals._ended._keys.update(dict.fromkeys(range(3))),  # type: ignore[arg-type]
+    "hash points": lambda applier: applier._state_hash._hash_points.update(dict.fromkeys(range(3), b"")),  # type: ignore[arg-type]
+    "waiting reads": lambda applier: applier._reads._heap.extend([None] * 3),  # type: ignore[list-item]
+    "sessions": lambda applier: applier._sessions._sessions.update(dict.fromkeys(range(3), first_session(applier))),  # type: ignore[arg-type]
+    "results of a session": lambda applier: keep_results(applier, 4, b""),
+    "bytes of a session": lambda applier: keep_results(applier, 3, bytes(500)),
+    "counts 0 results, 1 are kept": lambda applier: setattr(first_session(applier), "command_count", 0),
 }
 
 
-def keep_results(host: ApplicationHost, count: int, results: bytes) -> None:
+def keep_results(applier: Applier, count: int, results: bytes) -> None:
     """Stores `count` results in the first session, without updating its counters."""
-    first_session(host).applied[:] = [AppliedBatch(number, 0, 1, results) for number in range(count)]
+    first_session(applier).applied[:] = [AppliedBatch(number, 0, 1, results) for number in range(count)]
 
 
-def first_waiting(host: ApplicationHost) -> Any:
-    return next(iter(host._proposals._waiting.values()))
+def first_waiting(applier: Applier) -> Any:
+    return next(iter(applier._proposals._waiting.values()))
 
 
-def first_session(host: ApplicationHost) -> Any:
-    return next(iter(host._sessions._sessions.values()))
+def first_session(applier: Applier) -> Any:
+    return next(iter(applier._sessions._sessions.values()))
 
 
-def wait_for(host: ApplicationHost, tickets: int) -> None:
-    first_waiting(host).tickets.update({Ticket(number): 0 for number in range(tickets)})
-    host._proposals.waiting_count = tickets
+def wait_for(applier: Applier, tickets: int) -> None:
+    first_waiting(applier).tickets.update({Ticket(number): 0 for number in range(tickets)})
+    applier._proposals.waiting_count = tickets
 
 
 class TestQueues:
@@ -374,17 +376,19 @@ class TestQueues:
             reads_waiting_max=2,
             hash_points_max=2,
         )
-        host = attached_host(limits=limits, sessions=SessionLimits(sessions_max=2, commands_max=3, result_bytes_max=1))
-        apply(host, 1, entry(batch(1, by="d", opens=0)))
-        submit(host, 1, attempt(2))
-        bounds.check_host(host, "application 1")
-        HOST_QUEUES[what](host)
+        applier = attached_applier(
+            limits=limits, sessions=SessionLimits(sessions_max=2, commands_max=3, result_bytes_max=1)
+        )
+        apply(applier, 1, entry(batch(1, by="d", opens=0)))
+        submit(applier, 1, attempt(2))
+        bounds.check_applier(applier, "application 1")
+        HOST_QUEUES[what](applier)
         with breaks("bounded queues", what):
-            bounds.check_host(host, "application 1")
+            bounds.check_applier(applier, "application 1")
 
     def test_an_applications_queues_are_checked_periodically(self) -> None:
         group = group_at_rest()
-        host_of(group, 1)._proposals.waiting_count = 1
+        applier_of(group, 1)._proposals.waiting_count = 1
         with breaks("bounded queues"):
             for _ in range(machines.CHECK_EVERY):
                 group.propose(1, b"x")
@@ -431,8 +435,8 @@ class TestFinalState:
     @pytest.mark.parametrize(
         "tamper",
         [
-            lambda application: setattr(application.host, "applied_index", 0),
-            lambda application: setattr(application.host._state_hash, "value", bytes(16)),
+            lambda application: setattr(application.applier, "applied_index", 0),
+            lambda application: setattr(application.applier._state_hash, "value", bytes(16)),
             lambda application: application.machine.commands.append(b"never in the log"),
         ],
         ids=["applied", "a state hash", "a snapshot"],

@@ -222,6 +222,6 @@ def test_detects_a_restore_with_a_wrong_state_hash() -> None:
     _, fragments = snapshot_of(group)
     two = member(group, 2)
     two.application.restore(group.genesis.settings, map(memoryview, fragments))
-    two.application.host._state_hash.restore(bytes(16))
+    two.application.applier._state_hash.restore(bytes(16))
     with breaks("state machine safety"):
         group.checks.restored(two)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raft_actors.analysis.checker.history import Outcome
-from raft_actors.client.engine import ClientEngine
+from raft_actors.client.batcher import Batcher
 from raft_actors.faults.model.rules import Part
 from raft_actors.peer.replication.window import CallWindow
 from raft_actors.simulation.timeline import SECOND_US
@@ -91,7 +91,7 @@ def test_slow_disks_cause_few_repeats(members: int, disk_us: tuple[int, int], mo
     """A single member answers reads at once, so they overtake every write."""
     calls = OpenLoop(members, disk_us=disk_us).calls
     # For comparison, neither the client nor a peer ever presumes a call lost.
-    monkeypatch.setattr(ClientEngine, "_overtake", lambda *_: None)
+    monkeypatch.setattr(Batcher, "_overtake", lambda *_: None)
     monkeypatch.setattr(CallWindow, "take_lost", lambda *_: [])
     for method, count in OpenLoop(members, disk_us=disk_us).calls.items():
         assert calls[method] <= 1.2 * count, method

@@ -134,8 +134,8 @@ def test_no_follower_runs_ahead_of_a_paused_holder() -> None:
     leader, before = store.leader, store.leader.engine.state.commit_index
     leader.application.paused = True
     leader.peer.propose(b"", lambda _: None)
-    store.until(lambda: any(member.host.applied_index > before for member in store.world.members.values()))
-    assert leader.host.read_lease.index_at(leader.clock.now_ms()) is None
+    store.until(lambda: any(member.applier.applied_index > before for member in store.world.members.values()))
+    assert leader.applier.read_lease.index_at(leader.clock.now_ms()) is None
 
 
 def test_a_restarted_peer_counts_the_lease_from_its_start() -> None:

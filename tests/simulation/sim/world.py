@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raft_actors.analysis.checker.history import UNSEEN, Mismatch, Op, Outcome
-from raft_actors.application import host
+from raft_actors.application import applier
 from raft_actors.application.machine import MachineSource
 from raft_actors.cluster.keeper import plan
 from raft_actors.config import RaftConfig
@@ -188,7 +188,7 @@ class Simulation(World):
     def run(self, events: int) -> None:
         """Injects faults for this many events, then heals and requires progress. Raises `WorldFailed`."""
         self.events_wanted = events
-        interval, host.HASH_POINT_INTERVAL = host.HASH_POINT_INTERVAL, self.options.compare_every  # type: ignore[misc]
+        interval, applier.HASH_POINT_INTERVAL = applier.HASH_POINT_INTERVAL, self.options.compare_every  # type: ignore[misc]
         patience_s, plan.NEWCOMER_S_MAX = plan.NEWCOMER_S_MAX, NEWCOMER_S_MAX  # type: ignore[misc]
         try:
             self._run_with_faults(events)
@@ -198,7 +198,7 @@ class Simulation(World):
         except Exception as why:
             raise WorldFailed(self, why) from why
         finally:
-            host.HASH_POINT_INTERVAL = interval  # type: ignore[misc]
+            applier.HASH_POINT_INTERVAL = interval  # type: ignore[misc]
             plan.NEWCOMER_S_MAX = patience_s  # type: ignore[misc]
 
     @property

@@ -1,4 +1,4 @@
-"""Builders of batches, entries and answers for the tests of `ApplicationHost`, and the state machine `Journal`."""
+"""Builders of batches, entries and answers for the tests of `Applier`, and the state machine `Journal`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import BatchMachine, StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.sessions import Sessions
@@ -130,25 +130,25 @@ def encoded(request: Apply) -> bytes:
     return b"".join(encode_apply(request.epoch, request.first_index, request.entries, request.proposals))
 
 
-def attached_host(
+def attached_applier(
     machine: Journal | None = None,
     *,
     sessions: SessionLimits | None = None,
     limits: HostLimits | None = None,
-) -> ApplicationHost:
-    host = ApplicationHost(machine or Journal(), sessions or SessionLimits(), limits)
-    host.attach(EPOCH)
-    return host
+) -> Applier:
+    applier = Applier(machine or Journal(), sessions or SessionLimits(), limits)
+    applier.attach(EPOCH)
+    return applier
 
 
-def replace_machine(host: ApplicationHost, machine: StateMachine) -> None:
-    """Swaps the host's state machine, so that its results diverge from now on."""
-    host._machine, host._batch_machine = machine, BatchMachine(machine)
+def replace_machine(applier: Applier, machine: StateMachine) -> None:
+    """Swaps the applier's state machine, so that its results diverge from now on."""
+    applier._machine, applier._batch_machine = machine, BatchMachine(machine)
 
 
-def apply(host: ApplicationHost, first_index: int, *entries: Committed) -> Applied:
-    """Applies the entries, and asserts that the host accepts them."""
-    answer = host.apply(apply_request(first_index, *entries))
+def apply(applier: Applier, first_index: int, *entries: Committed) -> Applied:
+    """Applies the entries, and asserts that the applier accepts them."""
+    answer = applier.apply(apply_request(first_index, *entries))
     assert isinstance(answer, Applied)
     return answer
 
@@ -169,13 +169,13 @@ def sequences_in(proposal: Proposal) -> list[int]:
     return [each.sequence for each in split_batches(proposal.data) if each is not None]
 
 
-def submit(host: ApplicationHost, ticket: int, given: Attempt, *, deadline_ms: int = LATE_MS) -> None:
-    host.submit(Ticket(ticket), given, deadline_ms)
+def submit(applier: Applier, ticket: int, given: Attempt, *, deadline_ms: int = LATE_MS) -> None:
+    applier.submit(Ticket(ticket), given, deadline_ms)
 
 
-def propose(host: ApplicationHost) -> Proposal:
-    """Returns the host's next proposal, and asserts that there is one."""
-    proposal = host.next_proposal()
+def propose(applier: Applier) -> Proposal:
+    """Returns the applier's next proposal, and asserts that there is one."""
+    proposal = applier.next_proposal()
     assert proposal is not None
     return proposal
 
@@ -202,15 +202,15 @@ def found(*results: bytes, applied_index: int, cluster_id: bytes = b"") -> Query
     )
 
 
-def answers(host: ApplicationHost) -> dict[int, Answer]:
+def answers(applier: Applier) -> dict[int, Answer]:
     """Returns the new answers to submits, by ticket. Asserts that no ticket is answered twice."""
-    ended, _ = host.take_answers()
+    ended, _ = applier.take_answers()
     return _each_once(ended)
 
 
-def query_answers(host: ApplicationHost) -> dict[int, QueryAnswer]:
+def query_answers(applier: Applier) -> dict[int, QueryAnswer]:
     """Returns the new answers to queries, by ticket. Asserts that no ticket is answered twice."""
-    _, ended = host.take_answers()
+    _, ended = applier.take_answers()
     return _each_once(ended)
 
 

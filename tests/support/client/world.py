@@ -1,6 +1,6 @@
 """A fake Raft group for tests of the client, without network, disk or real time.
 
-`FakeGroup` has real application hosts, which share one log that commits at once. `Rig` drives a `ClientEngine` against
+`FakeGroup` has real application appliers, which share one log that commits at once. `Rig` drives a `Batcher` against
 the group with a manual clock. `FakeServers` connects a real, threaded client to the group.
 """
 
@@ -17,11 +17,11 @@ from functools import partial
 from itertools import count
 from typing import Any, cast
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import SessionLimits
-from raft_actors.client.engine import ClientEngine
+from raft_actors.client.batcher import Batcher
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
 from raft_actors.core.types import DirectoryId, MemberId, Term, WriteClass
@@ -69,16 +69,16 @@ class FakeGroup(MemoryGroup):
 
     def save(self) -> bytes:
         """Returns a snapshot of the state machine and the sessions."""
-        return b"".join(self.hosts[0].snapshot(Provenance(computed_by=DirectoryId(bytes(16)), agreed=None)))
+        return b"".join(self.appliers[0].snapshot(Provenance(computed_by=DirectoryId(bytes(16)), agreed=None)))
 
     def restore_from(self, saved: bytes) -> None:
         """Starts a new generation from the saved snapshot, as a restore does."""
         self.cluster_id = os.urandom(16)
         self.machines = [self._machine() for _ in self.members]
-        self.hosts = [ApplicationHost(made, self._sessions) for made in self.machines]
-        for host in self.hosts:
-            host.restore([memoryview(saved)])
-            host.attach(EPOCH)
+        self.appliers = [Applier(made, self._sessions) for made in self.machines]
+        for applier in self.appliers:
+            applier.restore([memoryview(saved)])
+            applier.attach(EPOCH)
 
     def submit(self, member_id: MemberId, data: bytes) -> bytes:
         self.batches.append((member_id, decode_submit(data)[0].command_count))
@@ -86,11 +86,11 @@ class FakeGroup(MemoryGroup):
             return ANSWER.encode(self._not_leader(member_id))
         return super().submit(member_id, data)
 
-    def propose(self, host: ApplicationHost, proposal: Proposal) -> None:
+    def propose(self, applier: Applier, proposal: Proposal) -> None:
         if self.rejection is not None and proposal.write_class in self.rejected_classes:
-            host.proposal_rejected(proposal.number, self.rejection)
+            applier.proposal_rejected(proposal.number, self.rejection)
         else:
-            super().propose(host, proposal)
+            super().propose(applier, proposal)
 
     def query(self, member_id: MemberId, data: bytes) -> bytes:
         request = decode_query(data)
@@ -109,7 +109,7 @@ class FakeGroup(MemoryGroup):
 
 @dataclass
 class Rig:
-    """A `ClientEngine` connected to a `FakeGroup`. `effect(call)` decides what happens to each call:
+    """A `Batcher` connected to a `FakeGroup`. `effect(call)` decides what happens to each call:
 
     - "deliver": delivered and answered.
     - "lose": not delivered, never answered.
@@ -130,8 +130,8 @@ class Rig:
 
     def __post_init__(self) -> None:
         self._ids = count(self.first_id)
-        self.engine = ClientEngine(self.limits, random.Random(self.seed), self._draw)
-        self.engine.set_members(self.group.members)
+        self.batcher = Batcher(self.limits, random.Random(self.seed), self._draw)
+        self.batcher.set_members(self.group.members)
         self.calls: list[ServerCall] = []
         self.held: list[ServerCall] = []
         self.outcomes: dict[int, tuple[Result, OperationReport]] = {}
@@ -145,29 +145,29 @@ class Rig:
         return self._begin(OperationKind.COMMAND, command, timeout_ms, keys)
 
     def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool, keys: Collection[str] = ()) -> int:
-        """Submits on the fast path. With `is_recalled`, the engine takes the attempt over before it is answered."""
+        """Submits on the fast path. With `is_recalled`, the batcher takes the attempt over before it is answered."""
         self._numbers += 1
         operation = Operation(OperationKind.COMMAND, command, timeout_ms, self.now_ms + timeout_ms, self._numbers)
         operation.keys = keys
-        fast_path = self.engine.open_fast_path(self.now_ms)
+        fast_path = self.batcher.open_fast_path(self.now_ms)
         if fast_path is None or (attempt := fast_path.take(operation)) is None:
-            self.engine.begin([operation])
+            self.batcher.begin([operation])
             return self._numbers
         attempt.try_acquire()
         self.direct_count += 1
         data = fast_path.encode(attempt, min(timeout_ms, self.limits.call_ms))
         answer = None if is_recalled else self.group.submit(attempt.member_id, data)
         ended = answer and fast_path.give_back(attempt, answer)
-        self.engine.recall(fast_path)
+        self.batcher.recall(fast_path)
         if ended:
             self.outcomes[self._numbers] = ended.results[operation], ended.report
             return self._numbers
-        call = self.engine._calls[attempt.call_number or 0]
-        assert call.data == data, "the engine takes over another call than the caller has made"
+        call = self.batcher._calls[attempt.call_number or 0]
+        assert call.data == data, "the batcher takes over another call than the caller has made"
         if is_recalled:
             self.carry(call, self.effect(call))
         else:
-            self.engine.answered(call.number, answer, self.now_ms)
+            self.batcher.answered(call.number, answer, self.now_ms)
         return self._numbers
 
     def read(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
@@ -178,18 +178,18 @@ class Rig:
 
     def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int, keys: Collection[str] = ()) -> int:
         self._numbers += 1
-        self.engine.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, self._numbers, keys=keys)])
+        self.batcher.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, self._numbers, keys=keys)])
         return self._numbers
 
     def pump(self) -> None:
-        """Processes calls until the engine has no more, without advancing the clock."""
-        self.engine.tick(self.now_ms)
-        while calls := self.engine.next_calls(self.now_ms):
+        """Processes calls until the batcher has no more, without advancing the clock."""
+        self.batcher.tick(self.now_ms)
+        while calls := self.batcher.next_calls(self.now_ms):
             for call in calls:
                 self.calls.append(call)
                 self.carry(call, self.effect(call))
-            self.engine.tick(self.now_ms)  # as the sender thread does after every answer
-        for ended in self.engine.take_ended():
+            self.batcher.tick(self.now_ms)  # as the sender thread does after every answer
+        for ended in self.batcher.take_ended():
             for operation, result in ended.results.items():
                 number = operation.waiter
                 assert number not in self.outcomes, f"operation {number} ended twice"
@@ -198,16 +198,16 @@ class Rig:
     def carry(self, call: ServerCall, effect: str) -> None:
         match effect:
             case "deliver":
-                self.engine.answered(call.number, self._serve(call), self.now_ms)
+                self.batcher.answered(call.number, self._serve(call), self.now_ms)
             case "mute":
                 self._serve(call)
             case "break":
                 self._serve(call)
-                self.engine.answered(call.number, None, self.now_ms)
+                self.batcher.answered(call.number, None, self.now_ms)
             case "fail":
-                self.engine.answered(call.number, None, self.now_ms)
+                self.batcher.answered(call.number, None, self.now_ms)
             case "reject":
-                self.engine.not_sent(call.number, self.now_ms)
+                self.batcher.not_sent(call.number, self.now_ms)
             case "hold":
                 self.held.append(call)
             case _:
@@ -224,12 +224,12 @@ class Rig:
         self.pump()
 
     def pass_time(self, ms: int) -> None:
-        """Advances the clock, and stops at each tick that the engine asks for."""
+        """Advances the clock, and stops at each tick that the batcher asks for."""
         until_ms = self.now_ms + ms
         self.pump()
         while self.now_ms < until_ms:
-            tick_ms = self.engine.next_tick_ms(self.now_ms)
-            assert tick_ms is None or tick_ms > self.now_ms, "the engine asks to be called again and again"
+            tick_ms = self.batcher.next_tick_ms(self.now_ms)
+            assert tick_ms is None or tick_ms > self.now_ms, "the batcher asks to be called again and again"
             self.now_ms = until_ms if tick_ms is None else min(until_ms, tick_ms)
             self.pump()
 

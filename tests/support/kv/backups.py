@@ -7,7 +7,7 @@ from pathlib import Path
 import msgpack
 
 from raft_actors.application import settings as application_settings
-from raft_actors.application.host import STATE_FORMAT
+from raft_actors.application.applier import STATE_FORMAT
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.core.entries import Configuration, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
@@ -21,7 +21,7 @@ from raft_actors.storage.wal import FileStorage
 
 MEMBERS = (Member(member_id=MemberId(0), directory_id=DirectoryId(b"A" * 16), voter=True),)
 HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
-"""The application host's header in a snapshot: applied up to entry 5, without sessions."""
+"""The application applier's header in a snapshot: applied up to entry 5, without sessions."""
 LIMITS = Limits(value_bytes_max=2048)
 SESSIONS = SessionLimits(sessions_max=7)
 STATE = b"".join(pack_fields([STATE_FORMAT, 5, 1]))

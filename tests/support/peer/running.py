@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from raft_actors.application.applier import Applier
 from raft_actors.application.flushes import Flushes
-from raft_actors.application.host import ApplicationHost
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
@@ -89,11 +89,11 @@ class InProcess:
 
 
 class Application:
-    """A real `ApplicationHost` with a `Journal`, which the peer's daemon thread calls directly."""
+    """A real `Applier` with a `Journal`, which the peer's daemon thread calls directly."""
 
     def __init__(self) -> None:
         self.journal = Journal()
-        self.host = ApplicationHost(self.journal, SessionLimits())
+        self.applier = Applier(self.journal, SessionLimits())
         self.flushes = Flushes()
         self.ready = threading.Event()
         self.answers: dict[int, object] = {}
@@ -113,17 +113,17 @@ class Application:
         request = b"".join(
             application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
         )
-        done(self.host.apply(application_messages.decode_apply(request)))
+        done(self.applier.apply(application_messages.decode_apply(request)))
 
     def leadership_lost(self, news: application_messages.LeadershipLost) -> None:
-        self.host.leadership_lost(news)
+        self.applier.leadership_lost(news)
 
     def report_archive(self, archive: application_messages.ArchiveState) -> None:
         self.flushes.update(archive)
 
     def ask_slice(self, asked: application_messages.AskSlice) -> None:
         if asked.offset == 0:
-            self._slicer = StateSlicer(self.host.applied, self.host.snapshot(asked.provenance))
+            self._slicer = StateSlicer(self.applier.applied, self.applier.snapshot(asked.provenance))
         if self.gives is not None and self._slicer is not None:
             slice_, data = self._slicer.again(asked.offset, asked.bytes_max) or self._slicer.read(asked.bytes_max)
             self.gives(asked.job, slice_, memoryview(data))
@@ -156,16 +156,16 @@ class Peer:
         """Attaches the application to the peer, with the state that the application has, if any."""
         self.application = application or self.application
         self.application.gives = self.runtime.slice_arrived
-        host, epoch = self.application.host, Epoch(os.urandom(16))
-        host.attach(epoch)
+        applier, epoch = self.application.applier, Epoch(os.urandom(16))
+        applier.attach(epoch)
         request = Attach(
             epoch=epoch,
             cluster_id=cluster_id,
-            applied_index=host.applied_index,
-            hash_points=host.hash_points(),
-            provenance=host.provenance,
+            applied_index=applier.applied_index,
+            hash_points=applier.hash_points(),
+            provenance=applier.provenance,
         )
-        self.runtime.application_attaches(request, self.application)
+        self.runtime.server_attaches(request, self.application)
 
     @property
     def leads(self) -> bool:

@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.settings import SessionLimits
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.formats import ARCHIVE_FORMAT
@@ -47,14 +47,14 @@ class History:
         payloads = (entry.payload.data for entry in self.entries if isinstance(entry.payload, Command))
         return [command for data in payloads for batch in split_batches(data) if batch for command in batch.commands]
 
-    def replay(self, until: int | None = None) -> ApplicationHost:
+    def replay(self, until: int | None = None) -> Applier:
         limits, sessions = decode_genesis_settings(self.genesis.settings)
-        host = ApplicationHost(KVMachine(limits), sessions)
-        host.restore(map(memoryview, self.chunks))
-        host.attach(EPOCH)
+        applier = Applier(KVMachine(limits), sessions)
+        applier.restore(map(memoryview, self.chunks))
+        applier.attach(EPOCH)
         entries = tuple(entry for entry in self.entries if until is None or entry.index <= until)
-        host.apply(Apply(epoch=EPOCH, first_index=LogIndex(host.applied_index + 1), entries=entries))
-        return host
+        applier.apply(Apply(epoch=EPOCH, first_index=LogIndex(applier.applied_index + 1), entries=entries))
+        return applier
 
 
 def histories(data: ReleaseData) -> dict[str, History]:
@@ -104,8 +104,11 @@ async def _all_of(items: AsyncIterator[T]) -> list[T]:
 
 def outcomes(by_name: dict[str, History]) -> dict[str, list[Any]]:
     """Returns the last index, the state hash and the state's size that each history leads to."""
-    hosts = {name: history.replay() for name, history in by_name.items()}
-    return {name: [host.applied_index, host.state_hash.hex(), host.state_bytes] for name, host in hosts.items()}
+    appliers = {name: history.replay() for name, history in by_name.items()}
+    return {
+        name: [applier.applied_index, applier.state_hash.hex(), applier.state_bytes]
+        for name, applier in appliers.items()
+    }
 
 
 def vocabulary() -> dict[str, dict[str, int]]:
@@ -124,5 +127,5 @@ def content_of(history: History) -> SnapshotContent:
             self.content = read_snapshot(chunks)
 
     reader = Reader(Limits())
-    ApplicationHost(reader, SessionLimits()).restore(map(memoryview, history.chunks))
+    Applier(reader, SessionLimits()).restore(map(memoryview, history.chunks))
     return reader.content

@@ -210,11 +210,11 @@ class TestALongApplyCall:
     def test_the_loop_runs_between_the_queries_that_waited(self) -> None:
         async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
-            host = pair.actor._server.host
-            assert host is not None
+            applier = pair.actor._server.applier
+            assert applier is not None
             answers: list[object] = []
             for _ in range(5):
-                host.read(pair.actor._server._ticket(answers.append), [b"q"], LogIndex(1), 2**62)
+                applier.read(pair.actor._server._ticket(answers.append), [b"q"], LogIndex(1), 2**62)
             await peer.send((IpcKind.APPLY, 1, encoded(apply_request(1, noop(), epoch=request.epoch))))
             seen = {0}
             while max(seen) < 5:
@@ -617,7 +617,7 @@ class TestReads:
             await peer.take_attach()
             assert await pair.query(b"1") == NotLeader(leader=None)
             await peer.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(attached())))
-            await until(lambda: pair.actor._server.error is None and pair.actor._server.host is not None)
+            await until(lambda: pair.actor._server.error is None and pair.actor._server.applier is not None)
             read = pair.query(b"1")
             await answer_read(peer, 0)
             assert await read == found(b"1:", applied_index=0)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.machine import create_machine
 from raft_actors.application.settings import SessionLimits, Ticket
 from raft_actors.core.types import DirectoryId, LogIndex
@@ -18,7 +18,7 @@ from tests.support.application.builders import (
     Journal,
     apply,
     apply_request,
-    attached_host,
+    attached_applier,
     entry,
     query_answers,
 )
@@ -44,29 +44,29 @@ class Exiting(Journal):
 
 
 def test_exit_in_a_query_fails_that_query() -> None:
-    host = attached_host(Exiting())
-    host.read(Ticket(1), [b""], LogIndex(0), LATE_MS)
-    answer = query_answers(host)[1]
+    applier = attached_applier(Exiting())
+    applier.read(Ticket(1), [b""], LogIndex(0), LATE_MS)
+    answer = query_answers(applier)[1]
     assert isinstance(answer, QueryDone)
     assert answer.failed[0].why.startswith("SystemExit in query")
 
 
 def test_exit_in_a_command_stops_the_replica() -> None:
     with pytest.raises(ApplicationStopped, match="SystemExit in apply"):
-        attached_host(Exiting()).apply(apply_request(1, entry(b"a")))
+        attached_applier(Exiting()).apply(apply_request(1, entry(b"a")))
 
 
 def test_exit_in_a_snapshot_fails_that_snapshot() -> None:
-    fragments = attached_host(Exiting()).snapshot(OWN)
+    fragments = attached_applier(Exiting()).snapshot(OWN)
     with pytest.raises(RuntimeError, match="SystemExit"):
         list(fragments)
 
 
 def test_exit_in_a_restore_fails_that_restore() -> None:
-    host = attached_host()
-    apply(host, 1, entry(b"a"))
+    applier = attached_applier()
+    apply(applier, 1, entry(b"a"))
     with pytest.raises(RuntimeError, match="SystemExit"):
-        ApplicationHost(Exiting(), SessionLimits()).restore(map(memoryview, host.snapshot(OWN)))
+        Applier(Exiting(), SessionLimits()).restore(map(memoryview, applier.snapshot(OWN)))
 
 
 def test_exit_in_the_factory_raises_runtime_error() -> None:

@@ -16,16 +16,16 @@ from raft_actors.application.proposals import Proposal
 from raft_actors.core.types import WriteClass
 from raft_actors.network.slots import RECENT_MS
 from raft_actors.protocol.application_messages import Overloaded
-from tests.support.application.builders import apply, attached_host, attempt, entry_of, sequences_in, submit
+from tests.support.application.builders import apply, attached_applier, attempt, entry_of, sequences_in, submit
 
 FAST_MS, SLOW_MS = 2, 40
 
 
 class Server:
-    """A host whose clock the test moves. Each batch is another client's."""
+    """An applier whose clock the test moves. Each batch is another client's."""
 
     def __init__(self, *rounds_ms: int) -> None:
-        self.host = attached_host()
+        self.applier = attached_applier()
         self.now_ms = 0
         self.in_flight: deque[Proposal] = deque()
         self._numbers = itertools.count(1)
@@ -35,16 +35,16 @@ class Server:
 
     def arrive(self, *commands: bytes, count: int = 1, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         for number in itertools.islice(self._numbers, count):
-            submit(self.host, number, replace(attempt(1, *commands, by=str(number)), write_class=write_class))
+            submit(self.applier, number, replace(attempt(1, *commands, by=str(number)), write_class=write_class))
             self.propose()
 
     def commit(self, after_ms: int = FAST_MS) -> None:
         self.now_ms += after_ms
-        apply(self.host, self.host.applied_index + 1, entry_of(self.in_flight.popleft()))
+        apply(self.applier, self.applier.applied_index + 1, entry_of(self.in_flight.popleft()))
         self.propose()
 
     def propose(self) -> None:
-        while (proposal := self.host.next_proposal(now_ms=self.now_ms)) is not None:
+        while (proposal := self.applier.next_proposal(now_ms=self.now_ms)) is not None:
             self.in_flight.append(proposal)
 
     def batches_in_flight(self) -> list[int]:
@@ -87,7 +87,7 @@ def test_a_late_round_holds_up_no_batch() -> None:
 def test_a_rejection_is_not_measured_as_a_fast_round() -> None:
     server = Server(SLOW_MS)
     server.arrive()
-    server.host.proposal_rejected(server.in_flight.pop().number, Overloaded())
+    server.applier.proposal_rejected(server.in_flight.pop().number, Overloaded())
     server.arrive(count=16)
     assert len(server.in_flight) == 4
 

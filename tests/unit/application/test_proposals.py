@@ -1,4 +1,4 @@
-"""`ApplicationHost` turns clients' batches into proposals, and gives each caller exactly one correct answer.
+"""`Applier` turns clients' batches into proposals, and gives each caller exactly one correct answer.
 
 The tests play both sides: `submit` is a client's call, `propose` takes the next proposal as the peer would, and `apply`
 commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt.
@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.application.host import PEER_GONE, ApplicationHost
+from raft_actors.application.applier import PEER_GONE, Applier
 from raft_actors.application.pipeline import LARGE_BYTES
 from raft_actors.application.proposals import (
     DEADLINE,
@@ -41,7 +41,7 @@ from tests.support.application.builders import (
     answers,
     apply,
     apply_request,
-    attached_host,
+    attached_applier,
     attempt,
     batch,
     copy_of,
@@ -56,297 +56,297 @@ from tests.support.application.builders import (
 
 
 class TestAnswers:
-    def proposed(self, host: ApplicationHost, *sequences: int) -> Proposal:
+    def proposed(self, applier: Applier, *sequences: int) -> Proposal:
         for sequence in sequences:
-            submit(host, sequence, attempt(sequence))
-        return propose(host)
+            submit(applier, sequence, attempt(sequence))
+        return propose(applier)
 
     def test_callers_are_answered_when_their_proposal_is_applied(self) -> None:
-        host = attached_host()
-        proposal = self.proposed(host, 1, 2)
-        assert answers(host) == {}
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == {1: done(b"1", 1), 2: done(b"2", 1)}
+        applier = attached_applier()
+        proposal = self.proposed(applier, 1, 2)
+        assert answers(applier) == {}
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == {1: done(b"1", 1), 2: done(b"2", 1)}
 
     def test_the_same_batch_committed_by_another_leader_gives_no_answer(self) -> None:
         """That leader's application may be behind, and answer a read by lease without this write."""
-        host = attached_host()
-        proposal = self.proposed(host, 1)
-        apply(host, 1, copy_of(proposal))
-        assert answers(host) == {}
-        host.proposal_rejected(proposal.number, NotLeader(leader=MemberId(2)))
-        assert answers(host) == {1: NotLeader(leader=MemberId(2))}
+        applier = attached_applier()
+        proposal = self.proposed(applier, 1)
+        apply(applier, 1, copy_of(proposal))
+        assert answers(applier) == {}
+        applier.proposal_rejected(proposal.number, NotLeader(leader=MemberId(2)))
+        assert answers(applier) == {1: NotLeader(leader=MemberId(2))}
 
     def test_each_attempt_gets_the_outcome_of_its_own_entry(self) -> None:
         """Matching by batch would be wrong: the first attempt's definite rejection does not hold for the second."""
-        host = attached_host(sessions=SessionLimits(commands_max=1))
-        apply(host, 1, entry(batch(1, opens=0)))
-        submit(host, 1, attempt(2, number=1))
-        first = propose(host)
-        submit(host, 2, attempt(2, number=2))
-        second = propose(host)
-        apply(host, 2, entry_of(first), entry(fence(3, acked_below=2)), entry_of(second))
-        assert answers(host) == {1: WindowExceeded(), 2: done(b"2", 4)}
+        applier = attached_applier(sessions=SessionLimits(commands_max=1))
+        apply(applier, 1, entry(batch(1, opens=0)))
+        submit(applier, 1, attempt(2, number=1))
+        first = propose(applier)
+        submit(applier, 2, attempt(2, number=2))
+        second = propose(applier)
+        apply(applier, 2, entry_of(first), entry(fence(3, acked_below=2)), entry_of(second))
+        assert answers(applier) == {1: WindowExceeded(), 2: done(b"2", 4)}
 
     def test_results_are_matched_correctly_after_a_preface_command(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt(1))
-        submit(host, 2, attempt(2))
-        proposal = host.next_proposal(b"preface")
+        applier = attached_applier()
+        submit(applier, 1, attempt(1))
+        submit(applier, 2, attempt(2))
+        proposal = applier.next_proposal(b"preface")
         assert proposal is not None
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == {1: done(b"2", 1), 2: done(b"3", 1)}
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == {1: done(b"2", 1), 2: done(b"3", 1)}
 
     def test_a_rejection_by_the_session_is_the_answer(self) -> None:
-        host = attached_host()
-        apply(host, 1, entry(batch(3, opens=0, acked_below=3)))
-        proposal = self.proposed(host, 2)
-        apply(host, 2, entry_of(proposal))
-        assert answers(host) == {2: Retired()}
+        applier = attached_applier()
+        apply(applier, 1, entry(batch(3, opens=0, acked_below=3)))
+        proposal = self.proposed(applier, 2)
+        apply(applier, 2, entry_of(proposal))
+        assert answers(applier) == {2: Retired()}
 
     def test_lost_leadership_gives_unknown(self) -> None:
-        host = attached_host()
-        proposal = self.proposed(host, 1)
-        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
-        assert answers(host) == {1: LEADERSHIP_LOST}
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == {}
+        applier = attached_applier()
+        proposal = self.proposed(applier, 1)
+        applier.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
+        assert answers(applier) == {1: LEADERSHIP_LOST}
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == {}
 
     def test_news_about_another_proposal_or_epoch_is_ignored(self) -> None:
-        host = attached_host()
-        proposal = self.proposed(host, 1)
-        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
-        host.leadership_lost(LeadershipLost(epoch=OTHER_EPOCH, proposals=(proposal.number,)))
-        host.proposal_rejected(proposal.number + 1, Overloaded())
-        apply(host, 1, entry_of(proposal, term=3))
-        assert answers(host) == {1: done(b"1", 1, term=3)}
+        applier = attached_applier()
+        proposal = self.proposed(applier, 1)
+        applier.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
+        applier.leadership_lost(LeadershipLost(epoch=OTHER_EPOCH, proposals=(proposal.number,)))
+        applier.proposal_rejected(proposal.number + 1, Overloaded())
+        apply(applier, 1, entry_of(proposal, term=3))
+        assert answers(applier) == {1: done(b"1", 1, term=3)}
 
     @pytest.mark.parametrize(
         "rejection", [NotLeader(leader=MemberId(2)), Overloaded(), LogFull(is_disk=False, why="a long log")]
     )
     def test_the_peers_rejection_is_the_answer(self, rejection: ProposeRejection) -> None:
-        host = attached_host()
-        proposal = self.proposed(host, 1)
-        host.proposal_rejected(proposal.number, rejection)
-        assert answers(host) == {1: rejection}
+        applier = attached_applier()
+        proposal = self.proposed(applier, 1)
+        applier.proposal_rejected(proposal.number, rejection)
+        assert answers(applier) == {1: rejection}
 
     def test_a_new_peer_makes_proposals_unknown_and_gets_the_queued_batches(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_commands_max=1))
-        first, second = self.proposed(host, 1, 2, 3), propose(host)
-        host.attach(OTHER_EPOCH)
-        assert answers(host) == {1: PEER_CHANGED, 2: PEER_CHANGED}
-        host.apply(apply_request(1, entry_of(first), entry_of(second), epoch=OTHER_EPOCH))
-        assert answers(host) == {}
-        assert sequences_in(propose(host)) == [3]
+        applier = attached_applier(limits=HostLimits(proposal_commands_max=1))
+        first, second = self.proposed(applier, 1, 2, 3), propose(applier)
+        applier.attach(OTHER_EPOCH)
+        assert answers(applier) == {1: PEER_CHANGED, 2: PEER_CHANGED}
+        applier.apply(apply_request(1, entry_of(first), entry_of(second), epoch=OTHER_EPOCH))
+        assert answers(applier) == {}
+        assert sequences_in(propose(applier)) == [3]
 
     def test_without_a_peer_unproposed_batches_are_definitely_rejected(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_commands_max=1))
-        self.proposed(host, 1, 2)
-        host.detach()
-        submit(host, 3, attempt(3))
-        assert answers(host) == {1: PEER_GONE, 2: NotLeader(leader=None), 3: NotLeader(leader=None)}
+        applier = attached_applier(limits=HostLimits(proposal_commands_max=1))
+        self.proposed(applier, 1, 2)
+        applier.detach()
+        submit(applier, 3, attempt(3))
+        assert answers(applier) == {1: PEER_GONE, 2: NotLeader(leader=None), 3: NotLeader(leader=None)}
 
     def test_the_deadline_ends_both_queued_and_proposed_batches(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_commands_max=1))
+        applier = attached_applier(limits=HostLimits(proposal_commands_max=1))
         for ticket in (1, 2, 3):
-            submit(host, ticket, attempt(ticket), deadline_ms=100 * ticket)
-        first, second = propose(host), propose(host)
-        host.expire(99)
-        assert answers(host) == {}
-        host.expire(100)
-        assert answers(host) == {1: DEADLINE}
-        host.expire(1_000)
-        assert answers(host) == {2: DEADLINE, 3: Overloaded()}
-        assert host.waiting_count == 0
-        assert host.next_proposal() is None, "what was given up before it was proposed is never proposed"
-        apply(host, 1, entry_of(first), entry_of(second))
-        assert answers(host) == {}
+            submit(applier, ticket, attempt(ticket), deadline_ms=100 * ticket)
+        first, second = propose(applier), propose(applier)
+        applier.expire(99)
+        assert answers(applier) == {}
+        applier.expire(100)
+        assert answers(applier) == {1: DEADLINE}
+        applier.expire(1_000)
+        assert answers(applier) == {2: DEADLINE, 3: Overloaded()}
+        assert applier.waiting_count == 0
+        assert applier.next_proposal() is None, "what was given up before it was proposed is never proposed"
+        apply(applier, 1, entry_of(first), entry_of(second))
+        assert answers(applier) == {}
 
     def test_one_batchs_deadline_does_not_affect_others_in_its_entry(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt(1), deadline_ms=10)
-        submit(host, 2, attempt(2))
-        proposal = propose(host)
-        host.expire(10)
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == {1: DEADLINE, 2: done(b"2", 1)}
+        applier = attached_applier()
+        submit(applier, 1, attempt(1), deadline_ms=10)
+        submit(applier, 2, attempt(2))
+        proposal = propose(applier)
+        applier.expire(10)
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == {1: DEADLINE, 2: done(b"2", 1)}
 
 
 class TestAnAttemptIsProposedOnce:
     def test_a_copy_of_a_waiting_attempt_shares_its_answer(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt())
-        submit(host, 2, attempt())
-        proposal = propose(host)
-        submit(host, 3, attempt())
-        submit(host, 4, attempt())
-        assert host.next_proposal() is None
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == dict.fromkeys((1, 2, 3, 4), done(b"1", 1))
+        applier = attached_applier()
+        submit(applier, 1, attempt())
+        submit(applier, 2, attempt())
+        proposal = propose(applier)
+        submit(applier, 3, attempt())
+        submit(applier, 4, attempt())
+        assert applier.next_proposal() is None
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == dict.fromkeys((1, 2, 3, 4), done(b"1", 1))
 
     def test_other_commands_under_the_same_sequence_are_rejected(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt(1, b"first"))
-        submit(host, 2, attempt(1, b"other"))
-        assert answers(host) == {2: SequenceTaken()}
-        apply(host, 1, entry_of(propose(host)))
-        assert answers(host) == {1: done(b"1", 1)}
-        assert host.next_proposal() is None
+        applier = attached_applier()
+        submit(applier, 1, attempt(1, b"first"))
+        submit(applier, 2, attempt(1, b"other"))
+        assert answers(applier) == {2: SequenceTaken()}
+        apply(applier, 1, entry_of(propose(applier)))
+        assert answers(applier) == {1: done(b"1", 1)}
+        assert applier.next_proposal() is None
 
     def test_a_copy_of_a_finished_attempt_is_unknown(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt())
-        host.proposal_rejected(propose(host).number, NotLeader(leader=None))
-        submit(host, 2, attempt())
-        assert answers(host) == {1: NotLeader(leader=None), 2: DUPLICATE}
-        assert host.next_proposal() is None
+        applier = attached_applier()
+        submit(applier, 1, attempt())
+        applier.proposal_rejected(propose(applier).number, NotLeader(leader=None))
+        submit(applier, 2, attempt())
+        assert answers(applier) == {1: NotLeader(leader=None), 2: DUPLICATE}
+        assert applier.next_proposal() is None
 
     def test_a_copy_of_a_rejected_attempt_is_not_proposed(self) -> None:
-        host = ApplicationHost(Journal(), SessionLimits())
-        submit(host, 1, attempt())
-        host.attach(EPOCH)
-        submit(host, 2, attempt())
-        assert answers(host) == {1: NotLeader(leader=None), 2: DUPLICATE}
-        assert host.next_proposal() is None
+        applier = Applier(Journal(), SessionLimits())
+        submit(applier, 1, attempt())
+        applier.attach(EPOCH)
+        submit(applier, 2, attempt())
+        assert answers(applier) == {1: NotLeader(leader=None), 2: DUPLICATE}
+        assert applier.next_proposal() is None
 
     def test_a_copy_keeps_waiting_when_the_first_caller_gave_up(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt(), deadline_ms=10)
-        submit(host, 2, attempt(), deadline_ms=20)
-        host.expire(10)
-        assert answers(host) == {1: DEADLINE}
-        proposal = propose(host)
-        apply(host, 1, entry_of(proposal))
-        assert answers(host) == {2: done(b"1", 1)}
+        applier = attached_applier()
+        submit(applier, 1, attempt(), deadline_ms=10)
+        submit(applier, 2, attempt(), deadline_ms=20)
+        applier.expire(10)
+        assert answers(applier) == {1: DEADLINE}
+        proposal = propose(applier)
+        apply(applier, 1, entry_of(proposal))
+        assert answers(applier) == {2: done(b"1", 1)}
 
     def test_the_next_attempt_is_proposed_and_gets_the_first_ones_result(self) -> None:
-        host = attached_host()
-        submit(host, 1, attempt(number=1))
-        first = propose(host)
-        submit(host, 2, attempt(number=2))
-        second = propose(host)
-        apply(host, 1, entry_of(first), entry_of(second))
-        assert answers(host) == {1: done(b"1", 1), 2: done(b"1", 2)}
+        applier = attached_applier()
+        submit(applier, 1, attempt(number=1))
+        first = propose(applier)
+        submit(applier, 2, attempt(number=2))
+        second = propose(applier)
+        apply(applier, 1, entry_of(first), entry_of(second))
+        assert answers(applier) == {1: done(b"1", 1), 2: done(b"1", 2)}
 
     def test_the_number_of_remembered_attempts_is_bounded(self) -> None:
-        host = attached_host(limits=HostLimits(attempts_remembered_max=2))
+        applier = attached_applier(limits=HostLimits(attempts_remembered_max=2))
         for sequence in (1, 2, 3):
-            submit(host, sequence, attempt(sequence))
-            host.proposal_rejected(propose(host).number, LogFull(is_disk=False, why="a long log"))
-        submit(host, 4, attempt(2))
-        submit(host, 5, attempt(1))
-        assert answers(host)[4] == DUPLICATE
-        assert sequences_in(propose(host)) == [1]
+            submit(applier, sequence, attempt(sequence))
+            applier.proposal_rejected(propose(applier).number, LogFull(is_disk=False, why="a long log"))
+        submit(applier, 4, attempt(2))
+        submit(applier, 5, attempt(1))
+        assert answers(applier)[4] == DUPLICATE
+        assert sequences_in(propose(applier)) == [1]
 
 
 class TestBatchesAndBounds:
     def test_waiting_batches_share_an_entry_oldest_first(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_commands_max=2))
+        applier = attached_applier(limits=HostLimits(proposal_commands_max=2))
         for sequence in (1, 2, 3):
-            submit(host, sequence, attempt(sequence))
-        assert sequences_in(propose(host)) == [1, 2]
-        assert sequences_in(propose(host)) == [3]
-        assert host.next_proposal() is None
+            submit(applier, sequence, attempt(sequence))
+        assert sequences_in(propose(applier)) == [1, 2]
+        assert sequences_in(propose(applier)) == [3]
+        assert applier.next_proposal() is None
 
     def test_commands_per_entry_are_limited_and_a_larger_batch_goes_alone(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_commands_max=2))
-        submit(host, 1, attempt(1))
-        submit(host, 2, attempt(2, b"a", b"b", b"c"))
-        submit(host, 3, attempt(3))
-        assert [sequences_in(propose(host)) for _ in range(3)] == [[1], [2], [3]]
+        applier = attached_applier(limits=HostLimits(proposal_commands_max=2))
+        submit(applier, 1, attempt(1))
+        submit(applier, 2, attempt(2, b"a", b"b", b"c"))
+        submit(applier, 3, attempt(3))
+        assert [sequences_in(propose(applier)) for _ in range(3)] == [[1], [2], [3]]
 
     def test_keys_per_entry_are_limited_and_a_larger_batch_goes_alone(self) -> None:
-        host = attached_host()
+        applier = attached_applier()
         for sequence, key_count in enumerate((6_000, 4_000, 1, 20_000, 1), 1):
-            submit(host, sequence, replace(attempt(sequence), key_count=key_count))
-        assert [sequences_in(propose(host)) for _ in range(4)] == [[1, 2], [3], [4], [5]]
+            submit(applier, sequence, replace(attempt(sequence), key_count=key_count))
+        assert [sequences_in(propose(applier)) for _ in range(4)] == [[1, 2], [3], [4], [5]]
 
     def test_batches_are_proposed_unchanged(self) -> None:
-        host = attached_host()
+        applier = attached_applier()
         given = [attempt(1), attempt(2, b"a", b"b")]
         for ticket, each in enumerate(given):
-            submit(host, ticket, each)
-        assert propose(host).data == join_batches(each.batch for each in given)
+            submit(applier, ticket, each)
+        assert propose(applier).data == join_batches(each.batch for each in given)
 
     @pytest.mark.parametrize("preface", [None, b"preface"])
     def test_bytes_per_entry_are_limited(self, preface: bytes | None) -> None:
-        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
+        applier = attached_applier(limits=HostLimits(proposal_bytes_max=1_000))
         for sequence in (1, 2, 3):
-            submit(host, sequence, attempt(sequence, bytes(430)))
-        proposals = [host.next_proposal(preface) for _ in range(2)]
+            submit(applier, sequence, attempt(sequence, bytes(430)))
+        proposals = [applier.next_proposal(preface) for _ in range(2)]
         sizes = [len(proposal.data) for proposal in proposals if proposal is not None]
         assert all(size <= 1_000 for size in sizes)
         assert (sizes[0] > sizes[1]) == (preface is None)
 
     def test_a_batch_that_does_not_fit_behind_the_preface_is_rejected_alone(self) -> None:
         """The peer would reject the entry as overloaded, and the client would send the same batch again and again."""
-        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
-        submit(host, 1, attempt(1, bytes(889)))
-        submit(host, 2, attempt(2, bytes(888)))
-        proposal = host.next_proposal(b"preface")
+        applier = attached_applier(limits=HostLimits(proposal_bytes_max=1_000))
+        submit(applier, 1, attempt(1, bytes(889)))
+        submit(applier, 2, attempt(2, bytes(888)))
+        proposal = applier.next_proposal(b"preface")
         assert proposal is not None
         assert (len(proposal.data), sequences_in(proposal)) == (1_000, [0, 2])
-        submit(host, 3, attempt(3, bytes(889)))
-        assert host.next_proposal(b"preface") is None
-        assert answers(host) == {1: TooLarge(bytes_max=933), 3: TooLarge(bytes_max=933)}
+        submit(applier, 3, attempt(3, bytes(889)))
+        assert applier.next_proposal(b"preface") is None
+        assert answers(applier) == {1: TooLarge(bytes_max=933), 3: TooLarge(bytes_max=933)}
 
     def test_a_batch_that_fits_into_no_entry_is_rejected(self) -> None:
-        host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
-        submit(host, 1, attempt(1, bytes(947)))
-        submit(host, 2, attempt(2, bytes(948)))
-        assert answers(host) == {2: TooLarge(bytes_max=992)}
-        assert len(propose(host).data) == 1_000
+        applier = attached_applier(limits=HostLimits(proposal_bytes_max=1_000))
+        submit(applier, 1, attempt(1, bytes(947)))
+        submit(applier, 2, attempt(2, bytes(948)))
+        assert answers(applier) == {2: TooLarge(bytes_max=992)}
+        assert len(propose(applier).data) == 1_000
 
     def test_an_expired_proposal_stays_in_flight_until_its_outcome_is_known(self) -> None:
         """Otherwise proposals would pile up at a leader without a majority."""
-        host = attached_host(limits=HostLimits(proposals_in_flight_max=1))
-        submit(host, 1, attempt(1), deadline_ms=10)
-        given_up = propose(host)
-        submit(host, 2, attempt(2))
-        host.expire(10)
-        assert answers(host) == {1: DEADLINE}
-        assert host.next_proposal() is None
-        host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(given_up.number,)))
-        assert sequences_in(propose(host)) == [2]
+        applier = attached_applier(limits=HostLimits(proposals_in_flight_max=1))
+        submit(applier, 1, attempt(1), deadline_ms=10)
+        given_up = propose(applier)
+        submit(applier, 2, attempt(2))
+        applier.expire(10)
+        assert answers(applier) == {1: DEADLINE}
+        assert applier.next_proposal() is None
+        applier.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(given_up.number,)))
+        assert sequences_in(propose(applier)) == [2]
 
     @pytest.mark.parametrize("end", ["applied", "rejected"])
     def test_a_finished_proposal_allows_exactly_one_more(self, end: str) -> None:
-        host = attached_host(limits=HostLimits(proposals_in_flight_max=2, proposal_commands_max=1))
+        applier = attached_applier(limits=HostLimits(proposals_in_flight_max=2, proposal_commands_max=1))
         for sequence in (1, 2, 3, 4):
-            submit(host, sequence, attempt(sequence, bytes(LARGE_BYTES)))
-        first, _ = propose(host), propose(host)
-        assert host.next_proposal() is None
+            submit(applier, sequence, attempt(sequence, bytes(LARGE_BYTES)))
+        first, _ = propose(applier), propose(applier)
+        assert applier.next_proposal() is None
         if end == "applied":
-            apply(host, 1, entry_of(first))
+            apply(applier, 1, entry_of(first))
         else:
-            host.proposal_rejected(first.number, LogFull(is_disk=False, why="a long log"))
-        propose(host)
-        assert host.next_proposal() is None
+            applier.proposal_rejected(first.number, LogFull(is_disk=False, why="a long log"))
+        propose(applier)
+        assert applier.next_proposal() is None
 
     def test_too_many_callers_are_rejected_and_copies_unknown(self) -> None:
-        host = attached_host(limits=HostLimits(attempts_waiting_max=1))
-        submit(host, 1, attempt(1))
-        submit(host, 2, attempt(2))
-        submit(host, 3, attempt(1))
-        assert answers(host) == {2: Overloaded(), 3: JOINED_TOO_MANY}
+        applier = attached_applier(limits=HostLimits(attempts_waiting_max=1))
+        submit(applier, 1, attempt(1))
+        submit(applier, 2, attempt(2))
+        submit(applier, 3, attempt(1))
+        assert answers(applier) == {2: Overloaded(), 3: JOINED_TOO_MANY}
 
     def test_too_many_commands_are_rejected_until_some_have_ended(self) -> None:
-        host = attached_host(limits=HostLimits(attempts_waiting_commands_max=3))
-        submit(host, 1, attempt(1, b"a", b"b"))
-        submit(host, 2, attempt(2, b"c", b"d"))
-        assert answers(host) == {2: Overloaded()}
-        host.proposal_rejected(propose(host).number, LogFull(is_disk=False, why="a long log"))
-        submit(host, 3, attempt(3, b"c", b"d", b"e"))
-        assert answers(host) == {1: LogFull(is_disk=False, why="a long log")}
+        applier = attached_applier(limits=HostLimits(attempts_waiting_commands_max=3))
+        submit(applier, 1, attempt(1, b"a", b"b"))
+        submit(applier, 2, attempt(2, b"c", b"d"))
+        assert answers(applier) == {2: Overloaded()}
+        applier.proposal_rejected(propose(applier).number, LogFull(is_disk=False, why="a long log"))
+        submit(applier, 3, attempt(3, b"c", b"d", b"e"))
+        assert answers(applier) == {1: LogFull(is_disk=False, why="a long log")}
 
     def test_too_many_bytes_are_rejected_until_some_have_ended(self) -> None:
-        host = attached_host(limits=HostLimits(attempts_waiting_bytes_max=1_000))
-        submit(host, 1, attempt(1, bytes(500)))
-        submit(host, 2, attempt(2, bytes(500)))
-        assert answers(host) == {2: Overloaded()}
-        host.proposal_rejected(propose(host).number, LogFull(is_disk=False, why="a long log"))
-        submit(host, 3, attempt(3, bytes(500)))
-        assert answers(host) == {1: LogFull(is_disk=False, why="a long log")}
+        applier = attached_applier(limits=HostLimits(attempts_waiting_bytes_max=1_000))
+        submit(applier, 1, attempt(1, bytes(500)))
+        submit(applier, 2, attempt(2, bytes(500)))
+        assert answers(applier) == {2: Overloaded()}
+        applier.proposal_rejected(propose(applier).number, LogFull(is_disk=False, why="a long log"))
+        submit(applier, 3, attempt(3, bytes(500)))
+        assert answers(applier) == {1: LogFull(is_disk=False, why="a long log")}
 
     @pytest.mark.parametrize(("name", "value"), [("proposal_commands_max", 0), ("proposals_in_flight_max", 0)])
     def test_limits_that_make_no_sense_are_rejected(self, name: str, value: int) -> None:
@@ -355,12 +355,12 @@ class TestBatchesAndBounds:
 
 
 def test_an_entry_has_one_class_and_no_batch_overtakes_one_of_its_client() -> None:
-    host = attached_host()
+    applier = attached_applier()
     for sequence, (client, write_class) in enumerate(
         (("a", "EXEMPT"), ("b", "ORDINARY"), ("b", "EXEMPT"), ("c", "EXEMPT"), ("c", "ORDINARY")), 1
     ):
-        submit(host, sequence, replace(attempt(sequence, by=client), write_class=WriteClass[write_class]))
-    entries = [(each.write_class.name, sequences_in(each)) for each in (propose(host) for _ in range(3))]
+        submit(applier, sequence, replace(attempt(sequence, by=client), write_class=WriteClass[write_class]))
+    entries = [(each.write_class.name, sequences_in(each)) for each in (propose(applier) for _ in range(3))]
     assert entries == [("EXEMPT", [1, 4]), ("ORDINARY", [2, 5]), ("EXEMPT", [3])]
 
 
@@ -368,45 +368,45 @@ class TestUrgentBatches:
     """A lease renewal must not be delayed or rejected because of other load."""
 
     def test_urgent_batches_go_first_in_their_own_entry(self) -> None:
-        host = attached_host()
+        applier = attached_applier()
         for sequence in (1, 2):
-            submit(host, sequence, attempt(sequence))
+            submit(applier, sequence, attempt(sequence))
         for sequence in (3, 4):
-            submit(host, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
-        first, second = propose(host), propose(host)
+            submit(applier, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
+        first, second = propose(applier), propose(applier)
         assert (first.write_class, sorted(sequences_in(first))) == (WriteClass.URGENT, [3, 4])
         assert (second.write_class, sequences_in(second)) == (WriteClass.ORDINARY, [1, 2])
 
     def test_the_last_sixteenth_of_the_capacity_is_reserved_for_urgent_batches(self) -> None:
-        host = attached_host(limits=HostLimits(attempts_waiting_max=32))
+        applier = attached_applier(limits=HostLimits(attempts_waiting_max=32))
         for sequence in range(1, 32):
-            submit(host, sequence, attempt(sequence))
-        assert answers(host) == {31: Overloaded()}
+            submit(applier, sequence, attempt(sequence))
+        assert answers(applier) == {31: Overloaded()}
         for sequence in (32, 33):
-            submit(host, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
-        assert answers(host) == {}
-        submit(host, 34, replace(attempt(34), write_class=WriteClass.URGENT))
-        assert answers(host) == {34: Overloaded()}
+            submit(applier, sequence, replace(attempt(sequence), write_class=WriteClass.URGENT))
+        assert answers(applier) == {}
+        submit(applier, 34, replace(attempt(34), write_class=WriteClass.URGENT))
+        assert answers(applier) == {34: Overloaded()}
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(["reject", "apply", "lose"])), ids="-".join)
 def test_whatever_the_peer_says_a_caller_gets_one_answer(order: tuple[str, ...]) -> None:
     """A correct peer reports only one of these outcomes. If it reports several, the first wins."""
-    host = attached_host()
-    submit(host, 1, attempt())
-    proposal = propose(host)
+    applier = attached_applier()
+    submit(applier, 1, attempt())
+    proposal = propose(applier)
     for step in order:
         match step:
             case "reject":
-                host.proposal_rejected(proposal.number, LogFull(is_disk=False, why="a long log"))
+                applier.proposal_rejected(proposal.number, LogFull(is_disk=False, why="a long log"))
             case "apply":
-                apply(host, 1, entry_of(proposal))
+                apply(applier, 1, entry_of(proposal))
             case _:
-                host.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
-    host.expire(LATE_MS)
-    assert answers(host) == {
+                applier.leadership_lost(LeadershipLost(epoch=EPOCH, proposals=(proposal.number,)))
+    applier.expire(LATE_MS)
+    assert answers(applier) == {
         1: {"reject": LogFull(is_disk=False, why="a long log"), "apply": done(b"1", 1), "lose": LEADERSHIP_LOST}[
             order[0]
         ]
     }
-    assert host.waiting_count == 0
+    assert applier.waiting_count == 0

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from raft_actors.application import snapshot_sender, snapshot_transfer
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.settings import SessionLimits
 from raft_actors.application.versions import versions_of
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
@@ -100,10 +100,10 @@ async def applied(pair: Pair, *commands: bytes) -> tuple[Connection, application
 
 
 def state_after(*commands: bytes, provenance: Provenance = BY) -> bytes:
-    host = ApplicationHost(Journal(), SessionLimits(), versions=versions_of(Journal))
-    host.attach(EPOCH)
-    apply(host, 1, *(entry(command) for command in commands))
-    return b"".join(host.snapshot(provenance))
+    applier = Applier(Journal(), SessionLimits(), versions=versions_of(Journal))
+    applier.attach(EPOCH)
+    apply(applier, 1, *(entry(command) for command in commands))
+    return b"".join(applier.snapshot(provenance))
 
 
 class TestSending:
@@ -321,9 +321,9 @@ class TestSending:
                     asyncio.get_running_loop().call_soon(transfer.expire)
                     yield bytes(1_000)
 
-        host = ApplicationHost(Slow(), SessionLimits())
+        applier = Applier(Slow(), SessionLimits())
         asked = AskSlice(job=1, offset=0, bytes_max=1_500, by_reference=False, provenance=BY)
-        assert asyncio.run(transfer.export(host, asked)) is not None
+        assert asyncio.run(transfer.export(applier, asked)) is not None
         transfer.expire()
         assert transfer.holds_state
         assert "`snapshot` took 40.0 s" in caplog.text
@@ -350,16 +350,16 @@ class TestProvenance:
         provenance = Provenance(
             computed_by=BY.computed_by, agreed=HashPoint(index=LogIndex(agreed), state_hash=b"c" * 16)
         )
-        host = ApplicationHost(Journal(), SessionLimits())
-        host.restore([memoryview(state_after(b"x", b"y", provenance=provenance))])
-        assert host.provenance == provenance
+        applier = Applier(Journal(), SessionLimits())
+        applier.restore([memoryview(state_after(b"x", b"y", provenance=provenance))])
+        assert applier.provenance == provenance
 
     def test_an_agreed_hash_beyond_the_snapshot_is_omitted(self) -> None:
         """A restarted application may be behind the agreed hash that its peer remembers."""
         ahead = Provenance(computed_by=BY.computed_by, agreed=HashPoint(index=LogIndex(3), state_hash=b"c" * 16))
-        host = ApplicationHost(Journal(), SessionLimits())
-        host.restore([memoryview(state_after(b"x", b"y", provenance=ahead))])
-        assert (host.applied_index, host.provenance) == (2, BY)
+        applier = Applier(Journal(), SessionLimits())
+        applier.restore([memoryview(state_after(b"x", b"y", provenance=ahead))])
+        assert (applier.applied_index, applier.provenance) == (2, BY)
 
 
 class TestRestoring:
@@ -436,7 +436,7 @@ class TestRestoring:
             assert (await peer.answer_attach(RESTORE)).applied_index == 1
             assert (await peer.answer_attach(RESTORE)).applied_index == 0
             await peer.answer_attach(attached(2))
-            await until(lambda: pair.actor._server.host is not None and pair.actor._server.host.epoch is not None)
+            await until(lambda: pair.actor._server.applier is not None and pair.actor._server.applier.epoch is not None)
             assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=2)
 
         run_with_actor(scenario)
@@ -480,17 +480,17 @@ class Raising(Journal):
 def test_only_a_users_failing_snapshot_is_located_and_logged_once(
     is_users: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    host = ApplicationHost(Raising(), SessionLimits(), versions=versions_of(Raising) if is_users else None)
+    applier = Applier(Raising(), SessionLimits(), versions=versions_of(Raising) if is_users else None)
     transfer, link = snapshot_transfer.SnapshotTransfer("g", MemberId(0)), Mock()
     for job in (1, 2):
         asked = AskSlice(job=job, offset=0, bytes_max=1_500, by_reference=False, provenance=BY)
-        asyncio.run(transfer.give(host, asked, link))
+        asyncio.run(transfer.give(applier, asked, link))
     why = link.reject_slice.call_args.args[0].why
     assert (f"`snapshot` failed with KeyError in snapshot ({__file__}:" in why, "secret" in why) == (is_users, False)
     assert caplog.text.count("KeyError: 'secret'") == is_users
 
 
 def test_a_users_failing_restore_is_located_without_its_text() -> None:
-    host = ApplicationHost(Raising(), SessionLimits(), versions=versions_of(Raising))
+    applier = Applier(Raising(), SessionLimits(), versions=versions_of(Raising))
     with pytest.raises(RuntimeError, match=r"^KeyError in restore \(.*test_snapshot_transfer.py:\d+\)$"):
-        host.restore([memoryview(state_after(b"x"))])
+        applier.restore([memoryview(state_after(b"x"))])

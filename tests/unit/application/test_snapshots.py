@@ -1,4 +1,4 @@
-"""`ApplicationHost.snapshot` and `restore`: a restored host behaves exactly like the original.
+"""`Applier.snapshot` and `restore`: a restored applier behaves exactly like the original.
 
 The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol.application_messages import Applied, HashPoint, Provenance
@@ -41,12 +41,12 @@ OF_C = (*AT_5, -1, 1, 5, 0, 1, b"c" * 16)
 LIMITS = SessionLimits(commands_max=6, sessions_max=4, idle_ms_max=3_000)
 
 
-def host(machine: object = None) -> ApplicationHost:
-    return ApplicationHost(machine or Journal(), LIMITS)  # type: ignore[arg-type]
+def applier(machine: object = None) -> Applier:
+    return Applier(machine or Journal(), LIMITS)  # type: ignore[arg-type]
 
 
-def restored(chunks: Iterable[bytes], machine: object = None) -> ApplicationHost:
-    fresh = host(machine)
+def restored(chunks: Iterable[bytes], machine: object = None) -> Applier:
+    fresh = applier(machine)
     fresh.restore(map(memoryview, chunks))
     return fresh
 
@@ -74,11 +74,11 @@ def _batch(rng: random.Random, index: int) -> Batch:
 class TestRoundTrip:
     @pytest.mark.long
     @pytest.mark.parametrize("seed", range(40))
-    def test_a_restored_host_continues_like_the_original(self, seed):
+    def test_a_restored_applier_continues_like_the_original(self, seed):
         """Anything that the snapshot omitted would change a result, an eviction or the state hash."""
         drawn = entries(seed, 120)
         at = random.Random(seed).randrange(1, 100)
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *drawn[:at])
         other = restored(original.snapshot(OWN))
@@ -94,7 +94,7 @@ class TestRoundTrip:
     def test_a_retry_gets_its_first_answer(self):
         """The sessions are part of the state."""
         machine = Journal()
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, entry(batch(1, opens=0)))
         other = restored(original.snapshot(OWN), machine)
@@ -103,7 +103,7 @@ class TestRoundTrip:
         assert machine.commands == [b"1"]
 
     def test_entries_applied_during_a_snapshot_are_not_in_it(self):
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         drawn = entries(5, 40)
         apply(original, 1, *drawn[:20])
@@ -120,7 +120,7 @@ class TestRoundTrip:
             def snapshot(self) -> Iterator[bytes]:
                 yield b"%d" % len(self.commands)
 
-        original = host(Lazy())
+        original = applier(Lazy())
         original.attach(EPOCH)
         apply(original, 1, *entries(5, 20))
         count = len(original._machine.commands)
@@ -133,7 +133,7 @@ class TestRoundTrip:
     def test_equal_states_give_equal_bytes_whatever_the_hash_seed(self):
         program = (
             "from tests.unit.application.test_snapshots import *\n"
-            "one = host(); one.attach(EPOCH); apply(one, 1, *entries(3, 60))\n"
+            "one = applier(); one.attach(EPOCH); apply(one, 1, *entries(3, 60))\n"
             "import hashlib; print(hashlib.sha256(b''.join(one.snapshot(OWN))).hexdigest())"
         )
         said = {
@@ -153,7 +153,7 @@ class TestRoundTrip:
 class TestTheStream:
     def test_golden_bytes(self):
         """docs/internals/formats.md; a change needs another format."""
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, entry(batch(1, b"x", opens=0), stamp_ms=7))
         data = b"".join(original.snapshot(OWN))
@@ -185,7 +185,7 @@ class TestTheStream:
 
     @pytest.mark.parametrize("agreed", [None, HashPoint(index=LogIndex(4), state_hash=b"a" * 16)])
     def test_the_provenance_round_trips(self, agreed):
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 5))
         assert original.provenance is None
@@ -194,7 +194,7 @@ class TestTheStream:
 
     @pytest.mark.parametrize("size", [1, 2, 3, 7, 50])
     def test_the_stream_may_be_split_anywhere(self, size):
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *entries(9, 30))
         data = b"".join(original.snapshot(OWN))
@@ -207,7 +207,7 @@ class TestTheStream:
 
     def test_a_damaged_stream_raises_nothing_but_malformed(self):
         """Detecting all damage is the job of the storage's checksums."""
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *entries(9, 30))
         data = b"".join(original.snapshot(OWN))
@@ -253,20 +253,20 @@ class TestTheStream:
 
 
 class TestPreconditions:
-    def test_a_host_that_has_applied_entries_cannot_be_restored(self):
-        original = host()
+    def test_an_applier_that_has_applied_entries_cannot_be_restored(self):
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 3))
         chunks = list(original.snapshot(OWN))
         with pytest.raises(AssertionError):
             original.restore(map(memoryview, chunks))
 
-    def test_a_stopped_host_gives_no_snapshot(self):
+    def test_a_stopped_applier_gives_no_snapshot(self):
         class Broken(Journal):
             def apply(self, index: int, command: bytes) -> bytes:
                 raise RuntimeError
 
-        original = host(Broken())
+        original = applier(Broken())
         original.attach(EPOCH)
         with pytest.raises(ApplicationStopped):
             apply(original, 1, entry(batch(1, opens=0)))
@@ -278,7 +278,7 @@ class TestPreconditions:
             def snapshot(self) -> Iterator[bytes]:
                 yield "text"  # type: ignore[misc]
 
-        original = host(Wrong())
+        original = applier(Wrong())
         original.attach(EPOCH)
         apply(original, 1, entry(batch(1, opens=0)))
         with pytest.raises(TypeError, match="bytes"):
@@ -286,7 +286,7 @@ class TestPreconditions:
 
     def test_state_hashes_from_before_the_snapshot_are_not_reported_again(self):
         """They were compared already, or computed by another."""
-        original = host()
+        original = applier()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 1_100))
         assert original.hash_points()[0].index < original.applied_index

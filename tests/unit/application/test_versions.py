@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.application.versions import Versions, versions_of
 from raft_actors.errors import ConfigError
@@ -16,7 +16,7 @@ from tests.support.application.builders import (
     Journal,
     answers,
     apply,
-    attached_host,
+    attached_applier,
     attempt,
     attempt_at,
     copy_of,
@@ -30,90 +30,90 @@ from tests.support.application.builders import (
 from tests.support.core.builders import directory
 
 
-def host_of(version: int, *replays: int, limits: HostLimits | None = None, state: bytes = b"") -> ApplicationHost:
-    host = ApplicationHost(Journal(), SessionLimits(), limits, versions=Versions(version, frozenset(replays)))
+def applier_of(version: int, *replays: int, limits: HostLimits | None = None, state: bytes = b"") -> Applier:
+    applier = Applier(Journal(), SessionLimits(), limits, versions=Versions(version, frozenset(replays)))
     if state:
-        host.restore([memoryview(state)])
-    host.attach(EPOCH)
-    return host
+        applier.restore([memoryview(state)])
+    applier.attach(EPOCH)
+    return applier
 
 
 def accepted_by(version: int, given: Attempt | None = None) -> Committed:
-    host = host_of(version)
-    submit(host, 1, given or attempt(by=f"v{version}"))
-    return copy_of(propose(host))
+    applier = applier_of(version)
+    submit(applier, 1, given or attempt(by=f"v{version}"))
+    return copy_of(propose(applier))
 
 
 def test_a_tag_changes_neither_the_answer_nor_the_hash_that_an_earlier_release_computes() -> None:
-    host, without_versions = host_of(1), attached_host()
-    submit(host, 1, attempt())
-    proposal = propose(host)
-    assert apply(host, 1, entry_of(proposal)) == apply(without_versions, 1, copy_of(proposal))
-    assert answers(host) == {1: done(b"1", 1)}
+    applier, without_versions = applier_of(1), attached_applier()
+    submit(applier, 1, attempt())
+    proposal = propose(applier)
+    assert apply(applier, 1, entry_of(proposal)) == apply(without_versions, 1, copy_of(proposal))
+    assert answers(applier) == {1: done(b"1", 1)}
 
 
 @pytest.mark.parametrize(("logged", "own"), [(1, 2), (2, 1), (0, 1)])
 def test_another_version_refuses_a_command_unless_it_replays_that_version(logged: int, own: int) -> None:
-    host = host_of(own)
+    applier = applier_of(own)
     with pytest.raises(ApplicationStopped, match=rf"class of version {logged}.*replays = \({logged},\)"):
-        apply(host, 1, accepted_by(logged))
-    assert host.stopped is not None
-    assert (host.applied_index, host.stopped.wants_snapshot) == (0, False)
-    assert apply(host_of(own, logged), 1, accepted_by(logged)).applied_index == 1
+        apply(applier, 1, accepted_by(logged))
+    assert applier.stopped is not None
+    assert (applier.applied_index, applier.stopped.wants_snapshot) == (0, False)
+    assert apply(applier_of(own, logged), 1, accepted_by(logged)).applied_index == 1
 
 
 def test_entries_without_commands_and_those_of_earlier_releases_are_never_refused() -> None:
-    assert apply(host_of(2), 1, entry(b"untagged"), accepted_by(1, attempt_at(fence(1)))).applied_index == 2
+    assert apply(applier_of(2), 1, entry(b"untagged"), accepted_by(1, attempt_at(fence(1)))).applied_index == 2
 
 
 def test_the_next_version_continues_from_a_snapshot_before_the_refused_entry() -> None:
-    old, log = host_of(1), (accepted_by(1), accepted_by(2))
+    old, log = applier_of(1), (accepted_by(1), accepted_by(2))
     with pytest.raises(ApplicationStopped):
         apply(old, 1, *log)
     state = b"".join(old.snapshot(Provenance(computed_by=directory(0), agreed=None)))
-    assert apply(host_of(2, state=state), 1, *log) == apply(attached_host(), 1, *log)
+    assert apply(applier_of(2, state=state), 1, *log) == apply(attached_applier(), 1, *log)
 
 
-def snapshot_of(host: ApplicationHost) -> bytes:
-    apply(host, host.applied_index + 1, entry(b"untagged"))
-    return b"".join(host.snapshot(Provenance(computed_by=directory(0), agreed=None)))
+def snapshot_of(applier: Applier) -> bytes:
+    apply(applier, applier.applied_index + 1, entry(b"untagged"))
+    return b"".join(applier.snapshot(Provenance(computed_by=directory(0), agreed=None)))
 
 
 @pytest.mark.parametrize(("written", "own"), [(2, 1), (1, 0), (2**62, 1)])
 def test_a_lower_version_refuses_a_snapshot_unless_it_replays_that_version(written: int, own: int) -> None:
-    state = snapshot_of(host_of(written))
+    state = snapshot_of(applier_of(written))
     advice = rf"class of version {written}.*replays = \({written},\).*discards whatever its `restore` ignores"
     with pytest.raises(ApplicationStopped, match=advice) as refusal:
-        host_of(own, state=state)
+        applier_of(own, state=state)
     assert str(refusal.value).startswith(MACHINE_STOPPED)  # so the next start retries the member
     assert OTHER_VERSION in str(refusal.value)  # so a recovery may continue from the member
-    rolled_back = snapshot_of(host_of(own, written, state=state))
-    assert host_of(own, state=rolled_back).applied_index == 2
+    rolled_back = snapshot_of(applier_of(own, written, state=state))
+    assert applier_of(own, state=rolled_back).applied_index == 2
 
 
 def test_snapshots_of_lower_versions_and_of_earlier_releases_are_never_refused() -> None:
-    earlier, own = snapshot_of(attached_host()), snapshot_of(host_of(5))
+    earlier, own = snapshot_of(attached_applier()), snapshot_of(applier_of(5))
     assert own == b"\xb3raft-actors state 4\x05" + earlier.removeprefix(b"\xb3raft-actors state 3")
     for version, state in ((0, earlier), (5, own), (6, own)):
-        assert host_of(version, state=state).applied_index == 1
+        assert applier_of(version, state=state).applied_index == 1
 
 
 def test_two_classes_that_refuse_each_others_data_name_a_way_out_that_discards_nothing() -> None:
-    new, log = host_of(2), (accepted_by(2), accepted_by(1))
+    new, log = applier_of(2), (accepted_by(2), accepted_by(1))
     with pytest.raises(ApplicationStopped, match=r"replays = \(1,\).*or if version 1 refuses this class's snapshot"):
         apply(new, 1, *log)
     state = b"".join(new.snapshot(Provenance(computed_by=directory(0), agreed=None)))
     with pytest.raises(ApplicationStopped):
-        host_of(1, state=state)
-    assert apply(host_of(2, 1, state=state), 1, *log) == apply(attached_host(), 1, *log)
+        applier_of(1, state=state)
+    assert apply(applier_of(2, 1, state=state), 1, *log) == apply(attached_applier(), 1, *log)
 
 
 def test_a_batch_that_leaves_no_space_for_the_tag_is_too_large() -> None:
     large = attempt(1, bytes(100))
-    host = host_of(1, limits=HostLimits(proposal_bytes_max=large.size_bytes))
-    submit(host, 1, large)
-    assert host.next_proposal() is None
-    assert isinstance(answers(host)[1], TooLarge)
+    applier = applier_of(1, limits=HostLimits(proposal_bytes_max=large.size_bytes))
+    submit(applier, 1, large)
+    assert applier.next_proposal() is None
+    assert isinstance(answers(applier)[1], TooLarge)
 
 
 @pytest.mark.parametrize("attributes", [{}, {"version": lambda self: 7}, {"version": property(lambda self: 7)}])

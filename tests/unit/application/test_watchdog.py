@@ -11,14 +11,14 @@ from contextlib import closing, contextmanager
 import pytest
 
 from raft_actors.application import snapshot_transfer, watchdog
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.machine import create_machine
 from raft_actors.application.settings import SessionLimits
 from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
-from raft_actors.peer.delivery.listener import ApplicationListener
+from raft_actors.peer.delivery.listener import ServerListener
 from raft_actors.protocol.application_messages import NotReady, Provenance, listener_address
-from tests.support.application.builders import Journal, apply, attached_host, batch, entry
+from tests.support.application.builders import Journal, apply, attached_applier, batch, entry
 from tests.support.core.builders import directory
 from tests.support.peer.running import wait_for
 
@@ -62,18 +62,18 @@ def test_a_method_is_named_until_it_returns(
             super().restore(chunks)
             hang_in("restore")
 
-    def new_host() -> ApplicationHost:
-        return ApplicationHost(create_machine(Hanging, b""), SessionLimits())
+    def new_applier() -> Applier:
+        return Applier(create_machine(Hanging, b""), SessionLimits())
 
     async def serve() -> None:
         watching = asyncio.create_task(dog.run(lambda: address))
         await asyncio.sleep(0)
-        host = attached_host(create_machine(Hanging, b""))
-        apply(host, 1, entry(batch(1, b"secret", opens=0)))
-        state = b"".join(host.snapshot(PROVENANCE))
+        applier = attached_applier(create_machine(Hanging, b""))
+        apply(applier, 1, entry(batch(1, b"secret", opens=0)))
+        state = b"".join(applier.snapshot(PROVENANCE))
         monkeypatch.setattr(snapshot_transfer, "read_snapshot", lambda *_: iter([memoryview(state)]))
         transfer = snapshot_transfer.SnapshotTransfer("g", MemberId(0))
-        await asyncio.to_thread(transfer._restored, new_host, None, None, dog)
+        await asyncio.to_thread(transfer._restored, new_applier, None, None, dog)
         await asyncio.to_thread(wait_for, lambda: listener.hung_call is None)
         watching.cancel()
 
@@ -83,7 +83,7 @@ def test_a_method_is_named_until_it_returns(
     monkeypatch.setattr(watchdog.LOG, "propagate", False)
     dog, address = watchdog.Watchdog("member=0"), listener_address(str(tmp_path), "g", MemberId(0))
     named, line = f"without a pause, and is in `{method}`", f"at {__file__}:{hang_in.__code__.co_firstlineno + 1}"
-    listener = ApplicationListener(address, lambda: NotReady(why="starting"), Failures())
+    listener = ServerListener(address, lambda: NotReady(why="starting"), Failures())
     with closing(listener), ThreadPoolExecutor(1) as pool:
         served = pool.submit(asyncio.run, serve())
         try:

@@ -1,9 +1,9 @@
-"""A randomised test of the client engine: several clients, with lost, delayed and duplicated calls and expiring
+"""A randomised test of the client batcher: several clients, with lost, delayed and duplicated calls and expiring
 sessions.
 
 A successful operation must have been applied once, a "not_done" one never, and an "unknown" one at most once. Only an
 "unknown" one may be applied after a later write of its key. After the faults stop, the next operation must finish soon.
-Each `Rig` is one engine with a manual clock.
+Each `Rig` is one batcher with a manual clock.
 """
 
 from __future__ import annotations
@@ -126,8 +126,8 @@ class Scenario:
         self.group.elect(0)
         for rig in self.rigs:
             rig.effect = lambda _: "deliver"
-            for number in rig.engine._calls.keys() - {call.number for call in rig.held}:
-                rig.engine.answered(number, None, rig.now_ms)
+            for number in rig.batcher._calls.keys() - {call.number for call in rig.held}:
+                rig.batcher.answered(number, None, rig.now_ms)
             rig.deliver_held()
 
 

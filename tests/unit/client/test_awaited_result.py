@@ -262,7 +262,7 @@ class TestCancellation:
         client = GroupClient("test", servers)
         pool = client._pools[OperationKind.COMMAND]
         used: list[tuple[int, int]] = []
-        withdraw = client._engine.withdraw
+        withdraw = client._batcher.withdraw
 
         def note_capacity(*_: object) -> None:
             used.append((pool.begun_count - pool.over_count, client._begun_bytes - client._over_bytes))
@@ -271,13 +271,13 @@ class TestCancellation:
             task = asyncio.create_task(put(client, b"x", observe=note_capacity))
             await asyncio.sleep(0)
             assert await cancelled(task) == [NOT_SENT]
-            await until(lambda: len(used) == 2)  # before the engine ends the command, and after
+            await until(lambda: len(used) == 2)  # before the batcher ends the command, and after
 
         def note_and_withdraw(operations: list[Operation]) -> None:
             note_capacity()
             withdraw(operations)
 
-        with mock.patch.object(client._engine, "withdraw", note_and_withdraw):
+        with mock.patch.object(client._batcher, "withdraw", note_and_withdraw):
             asyncio.run(main())
         assert used == [(0, 0), (0, 0)]
         client.close()

@@ -68,7 +68,7 @@ class BusyGroup:
             self._free_ms = self.now_ms + CALL_MS
         self._calls += [(number, call) for call in rig.held]
         rig.held.clear()
-        tick_ms = rig.engine.next_tick_ms(self.now_ms)
+        tick_ms = rig.batcher.next_tick_ms(self.now_ms)
         assert tick_ms is not None, "an operation waits, and has a deadline"
         if tick_ms != self._next_tick_ms[number]:
             self._next_tick_ms[number] = tick_ms

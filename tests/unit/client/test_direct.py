@@ -120,9 +120,9 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 class TestALoneCaller:
     @pytest.mark.parametrize("kind", [OperationKind.COMMAND, OperationKind.READ, OperationKind.STALE])
-    def test_a_call_bypasses_the_engine(self, caller: Caller, kind: OperationKind) -> None:
+    def test_a_call_bypasses_the_batcher(self, caller: Caller, kind: OperationKind) -> None:
         caller.servers.group.batches.clear()
-        with mock.patch.object(caller.client._engine, "begin") as begin:
+        with mock.patch.object(caller.client._batcher, "begin") as begin:
             for _ in range(30):
                 future = caller.client.begin_direct(RawRequest(b"x", kind), TIMEOUT_S)
                 future.attempt(math.inf)
@@ -138,12 +138,12 @@ class TestALoneCaller:
         assert not wake.called
 
     @pytest.mark.long
-    def test_locks_and_queues_also_bypass_the_engine(self) -> None:
+    def test_locks_and_queues_also_bypass_the_batcher(self) -> None:
         client = GroupClient("test", WatchedServers(), limits=LIMITS)
         with kv.Client("test", timeout_s=LONG_S, make_client=lambda: client) as store:
 
-            def needs_no_engine() -> bool:
-                with mock.patch.object(client._engine, "recall", wraps=client._engine.recall) as recall:
+            def needs_no_batcher() -> bool:
+                with mock.patch.object(client._batcher, "recall", wraps=client._batcher.recall) as recall:
                     fast_path = client._fast_path
                     store.put("a", store.get("a"))
                     with store.lock("lock"):
@@ -151,7 +151,7 @@ class TestALoneCaller:
                     store.queue("jobs").get()
                 return fast_path is not None and not recall.called
 
-            wait_for(needs_no_engine)
+            wait_for(needs_no_batcher)
 
     def test_a_direct_call_is_reported_to_its_observer(self, caller: Caller) -> None:
         seen: list[tuple[Result, OperationReport]] = []
@@ -211,7 +211,7 @@ class TestTheSenderTakesOver:
         caller.servers.group.elect(None)
         future.attempt(0)
         wait_for(
-            lambda: caller.client._fast_path is None and not caller.client._inbox and not caller.client._engine._calls
+            lambda: caller.client._fast_path is None and not caller.client._inbox and not caller.client._batcher._calls
         )
         caller.expire_attempt()
         caller.expire_attempt()
@@ -232,7 +232,7 @@ class TestConcurrentCallers:
         caller.put()
         caller.expire_attempt()
         assert future.result(LONG_S) == b"%d" % len(caller.applied)
-        assert not caller.client._engine._calls, "the attempt keeps its slot"
+        assert not caller.client._batcher._calls, "the attempt keeps its slot"
 
     @pytest.mark.long
     def test_each_concurrent_command_is_applied_once(self, caller: Caller, threads: ThreadPoolExecutor) -> None:
@@ -311,5 +311,5 @@ class TestNoFastPath:
         rig.submit(), rig.submit()
         rig.pass_time(100)
         rig.deliver_held()
-        assert rig.engine.open_fast_path(rig.now_ms) is None
-        assert rig.engine.open_fast_path(rig.now_ms + 100) is not None
+        assert rig.batcher.open_fast_path(rig.now_ms) is None
+        assert rig.batcher.open_fast_path(rig.now_ms + 100) is not None

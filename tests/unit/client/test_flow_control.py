@@ -92,7 +92,7 @@ class TestBusyServer:
         for _ in range(60):
             rig.stale()
             rig.pump()
-        assert rig.engine._timeouts.ms == rig.limits.attempt_ms
+        assert rig.batcher._timeouts.ms == rig.limits.attempt_ms
         rig.submit()
         rig.pass_time(1_999)
         assert OperationKind.CONTACT not in [call.kind for call in rig.calls]
@@ -182,9 +182,9 @@ class TestQuickRepeats:
         rig.held.clear()
         rig.effect = lambda _: "deliver"
         rig.pass_time(rig.limits.attempt_ms)
-        assert rig.engine.open_fast_path(rig.now_ms) is None
+        assert rig.batcher.open_fast_path(rig.now_ms) is None
         answer_after(rig, *[5] * LOSS_REMEMBERED)
-        assert rig.engine.open_fast_path(rig.now_ms) is not None
+        assert rig.batcher.open_fast_path(rig.now_ms) is not None
 
 
 @pytest.mark.parametrize(

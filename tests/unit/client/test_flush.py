@@ -1,7 +1,7 @@
-"""The client engine and the archive: `flush`, which waits until earlier writes are uploaded, and related rejections.
+"""The client batcher and the archive: `flush`, which waits until earlier writes are uploaded, and related rejections.
 
-`Rig` connects one engine to a group in this process, with a manual clock. Most tests hold the engine's calls, and play
-the server with `answer_all`.
+`Rig` connects one batcher to a group in this process, with a manual clock. Most tests hold the batcher's calls, and
+play the server with `answer_all`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def answer_all(rig: Rig, answer: object, after_ms: int = 0) -> None:
     held, rig.held = rig.held, []
     for call in held:
         codec = ANSWER if call.kind.is_command else QUERY_ANSWER
-        rig.engine.answered(call.number, codec.encode(answer), rig.now_ms)
+        rig.batcher.answered(call.number, codec.encode(answer), rig.now_ms)
     rig.pump()
 
 
@@ -101,7 +101,7 @@ class TestFlush:
         for _ in range(50):
             answer_all(rig, UPLOADING, HOLD_MS)
         assert {call.kind for call in rig.calls} == {OperationKind.FLUSH}, "the leader was suspected"
-        assert rig.engine._timeouts.usual_ms == 0
+        assert rig.batcher._timeouts.usual_ms == 0
         assert ClientLimits().attempt_ms > HOLD_MS + 100
 
     def test_a_group_without_an_archive_says_so_at_once(self) -> None:
@@ -147,7 +147,7 @@ class TestGroupAwaitingItsFirstSnapshot:
             held, rig.held = rig.held, []
             for call in held:
                 answer = rejections.AwaitingFirstSnapshot(why="no snapshot" + " (403)" * (call.member_id == 1))
-                rig.engine.answered(
+                rig.batcher.answered(
                     call.number, (ANSWER if call.kind.is_command else QUERY_ANSWER).encode(answer), rig.now_ms
                 )
             rig.pass_time(10)
@@ -177,7 +177,7 @@ class TestGroupAwaitingItsFirstSnapshot:
         rig.deliver_held()
         rig.pass_time(1_000)
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
-        assert not rig.engine._awaiting_first_snapshot
+        assert not rig.batcher._awaiting_first_snapshot
 
 
 @pytest.mark.parametrize("knows_leader", [True, False])
@@ -188,7 +188,7 @@ def test_errors_name_a_leader_in_doubt_until_it_serves_again(knows_leader: bool)
         held, rig.held = rig.held, []
         for call in held:
             codec = ANSWER if call.kind.is_command else QUERY_ANSWER
-            rig.engine.answered(call.number, codec.encode(rejections.InDoubt()), rig.now_ms)
+            rig.batcher.answered(call.number, codec.encode(rejections.InDoubt()), rig.now_ms)
         rig.pass_time(10)
     for error in map(rig.result, numbers):
         assert (type(error).__name__, error.outcome) == ("Overloaded", "not_done")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.application.actor import application_actor_options
+from raft_actors.application.actor import server_actor_options
 from raft_actors.cluster import actors
 from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.caller import keeper_creation
@@ -70,7 +70,7 @@ class TestNamesThatAreTaken:
     [
         keeper_actor_options,
         peer_actor_options,
-        application_actor_options,
+        server_actor_options,
         recorder_options,
         injector_actor_options,
     ],

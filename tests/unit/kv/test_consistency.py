@@ -109,7 +109,7 @@ def test_an_unknown_default_is_rejected() -> None:
 def test_a_group_of_any_machine_has_a_default_too(monkeypatch: pytest.MonkeyPatch) -> None:
     servers = FakeServers()
     shared = SharedClient("test", lambda: GroupClient("test", servers))
-    monkeypatch.setattr(group_module, "shared_caller", lambda *_, **__: shared)
+    monkeypatch.setattr(group_module, "share_client", lambda *_, **__: shared)
     with pickle.loads(pickle.dumps(raft_actors.Group("test", timeout_s=LONG_S, consistency="lease"))) as group:
         group.submit(b"x")
         asked = spy(servers, monkeypatch)

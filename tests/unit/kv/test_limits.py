@@ -17,7 +17,7 @@ from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.server.machine import KVMachine
 from tests.support import error_cases
-from tests.support.application.builders import answers, attached_host, attempt_at, submit
+from tests.support.application.builders import answers, attached_applier, attempt_at, submit
 from tests.support.client import world
 
 
@@ -73,7 +73,7 @@ class TestValidation:
             rig.pump()
             _, batch = world.attempt_at(world.submits(rig)[0])
             assert len(batch.commands) == len(sizes)
-            host = attached_host(limits=HostLimits(proposal_bytes_max=smallest))
+            host = attached_applier(limits=HostLimits(proposal_bytes_max=smallest))
             submit(host, 1, attempt_at(batch))
             proposal = host.next_proposal(encode_skip(0, from_a_state=False))
             assert answers(host) == {}

@@ -70,7 +70,7 @@ class Ports(snapshot_bench.Ports):
     def apply(self, call: ApplyCall) -> None:
         self.applies.append(call)
 
-    def disconnect_application(self) -> None:
+    def disconnect_server(self) -> None:
         self.cuts += 1
 
     def report_hashes(self, to: MemberId, report: HashReport) -> None:

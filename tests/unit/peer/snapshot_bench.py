@@ -42,7 +42,7 @@ class Ports:
         self.ended: list[tuple[int, SaveAnswer]] = []
         self.notes: list[tuple[str, dict[str, object]]] = []
 
-    def ask_application(self, asked: AskSlice) -> None:
+    def ask_server(self, asked: AskSlice) -> None:
         self.asked.append(asked)
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:

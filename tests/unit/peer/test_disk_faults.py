@@ -74,8 +74,8 @@ def leading(begin: Begin, node: NodeWithFiles) -> Peer:
     peer.bootstrap(encode_genesis(genesis(1, directory_ids=lambda _: peer.describe()["directory_id"])))
     application, runtime = Application(), runtime_of(peer)
     application.gives = runtime.slice_arrived
-    application.host.attach(ATTACH.epoch)
-    runtime.application_attaches(ATTACH, application)
+    application.applier.attach(ATTACH.epoch)
+    runtime.server_attaches(ATTACH, application)
     wait_for(lambda: peer.get_state()[1])
     peer.propose(join_batches([raw_batch([b"x"])]))
     wait_for(lambda: application.journal.commands)
@@ -205,7 +205,7 @@ def test_without_its_server_a_peer_ends_only_if_the_server_needs_the_damaged_fil
     (file,) = node.path.glob("*.snap")
     file.write_bytes(file.read_bytes()[:-1])
     runtime = runtime_of(peer)
-    runtime.run(PeerEngine.application_gone)
+    runtime.run(PeerEngine.server_gone)
     assert not can_send_snapshot(peer, asker=peer.describe()["directory_id"])  # the only member of the group
     assert runtime.query(lambda _: True, int(LONG_S * 1000))
     assert peer.describe()["state"] == "running"

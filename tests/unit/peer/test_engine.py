@@ -144,7 +144,7 @@ class TestAnApplicationThatFellBehind:
         bench.engine.save_snapshot(1)
         bench.engine.tick()
         assert len(bench.ports.asked) == 1
-        bench.engine.application_gone()
+        bench.engine.server_gone()
         assert bench.ports.ended == [(1, NotSaved(why="the application went away"))]
 
 
@@ -164,7 +164,7 @@ class TestTakingASnapshot:
     def test_no_snapshot_without_an_application(self) -> None:
         bench = Bench()
         bench.attach(9)
-        bench.engine.application_gone()
+        bench.engine.server_gone()
         bench.commit(10)
         bench.engine.log_bytes = 10 * DUE
         bench.engine.tick()

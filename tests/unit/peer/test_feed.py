@@ -1,4 +1,4 @@
-"""`ApplicationFeed` decides which committed entries a peer sends to its application next.
+"""`ServerFeed` decides which committed entries a peer sends to its application next.
 
 At most two calls are in flight. Each attachment of the application is an *epoch*, and answers from earlier epochs are
 ignored. The log here has six entries, and two fit in one call.
@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors.core.log import Log
 from raft_actors.core.types import LogIndex
-from raft_actors.peer.delivery.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplicationFeed, ApplyCall
+from raft_actors.peer.delivery.feed import CALLS_MAX, PROBE_INTERVAL_MS, ApplyCall, ServerFeed
 from raft_actors.protocol.application_messages import (
     Applied,
     Epoch,
@@ -28,19 +28,19 @@ LAST = LogIndex(len(SIX))
 TWO_ENTRIES_BYTES = 2 * SIX[0].size_bytes
 
 
-def feed_of(applied_index: int = 0, *, bytes_max: int = TWO_ENTRIES_BYTES, now_ms: int = 0) -> ApplicationFeed:
-    feed = ApplicationFeed(now_ms=now_ms, bytes_max=bytes_max)
+def feed_of(applied_index: int = 0, *, bytes_max: int = TWO_ENTRIES_BYTES, now_ms: int = 0) -> ServerFeed:
+    feed = ServerFeed(now_ms=now_ms, bytes_max=bytes_max)
     feed.attach(EPOCH, LogIndex(applied_index))
     return feed
 
 
-def next_call(feed: ApplicationFeed, commit_index: int = 6, now_ms: int = 0) -> ApplyCall:
+def next_call(feed: ServerFeed, commit_index: int = 6, now_ms: int = 0) -> ApplyCall:
     call = feed.next_call(Log(SIX), LogIndex(commit_index), now_ms)
     assert call is not None
     return call
 
 
-def has_no_call(feed: ApplicationFeed, commit_index: int = 6) -> bool:
+def has_no_call(feed: ServerFeed, commit_index: int = 6) -> bool:
     return feed.next_call(Log(SIX), LogIndex(commit_index), 0) is None
 
 
@@ -181,7 +181,7 @@ class TestProposals:
 
 class TestAbsence:
     def test_before_the_first_attachment_absence_counts_from_the_start(self) -> None:
-        assert ApplicationFeed(now_ms=100, bytes_max=1).absent_ms(2100) == 2000
+        assert ServerFeed(now_ms=100, bytes_max=1).absent_ms(2100) == 2000
 
     def test_an_application_that_does_not_answer_counts_as_absent(self) -> None:
         feed = feed_of()
@@ -200,7 +200,7 @@ class TestAbsence:
         assert feed.probe(2 * PROBE_INTERVAL_MS) is not None
 
     def test_there_is_no_probe_without_an_attached_application(self) -> None:
-        assert ApplicationFeed(now_ms=0, bytes_max=1).probe(10 * PROBE_INTERVAL_MS) is None
+        assert ServerFeed(now_ms=0, bytes_max=1).probe(10 * PROBE_INTERVAL_MS) is None
 
 
 class TestServedMs:

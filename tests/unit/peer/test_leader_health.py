@@ -73,6 +73,6 @@ def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
 def test_a_snapshot_for_the_archive_excuses_the_application_for_a_limited_time() -> None:
     state, health = leader(log=()).state, LeaderHealth(ABSENT_MS_MAX, 0)
     for absent_ms in range(0, EXCUSED_MS_MAX + 10_000, 1_000):
-        health.excuse_application(absent_ms, LATE_MS + absent_ms)
+        health.excuse_server(absent_ms, LATE_MS + absent_ms)
         stays = health.why_not(state, absent_ms, LATE_MS + absent_ms) is None
         assert stays == (absent_ms <= EXCUSED_MS_MAX + ABSENT_MS_MAX)

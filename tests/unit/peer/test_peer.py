@@ -420,7 +420,7 @@ class TestKill:
         peer = begin(node)
         wait_for_state(peer, "running")
         link = Link()
-        runtime_of(peer).application_attaches(ATTACH, link)
+        runtime_of(peer).server_attaches(ATTACH, link)
         assert link.ready.wait(LONG_S)
         peer.kill(LONG_S)
         peer.kill(LONG_S)

@@ -169,25 +169,25 @@ class TestApplication:
         peer = begin(Node(genesis(1)), QUICK)
         wait_for(lambda: peer.get_state()[1])
         link = Link()
-        link.host.attach(Epoch(EPOCH))
-        runtime_of(peer).application_attaches(ATTACH, link)
+        link.applier.attach(Epoch(EPOCH))
+        runtime_of(peer).server_attaches(ATTACH, link)
         assert link.ready.wait(LONG_S)
-        submit(link.host, 1, attempt(1, b"x"))
-        proposal = propose(link.host)
-        runtime_of(peer).application_proposes(proposal.data, link, proposal.number, WriteClass.ORDINARY)
+        submit(link.applier, 1, attempt(1, b"x"))
+        proposal = propose(link.applier)
+        runtime_of(peer).server_proposes(proposal.data, link, proposal.number, WriteClass.ORDINARY)
         wait_for(lambda: link.journal.commands == [b"x"])
-        [(_, answer)] = link.host.take_answers()[0]
+        [(_, answer)] = link.applier.take_answers()[0]
         assert isinstance(answer, Done)
-        runtime_of(peer).application_proposes(bytes(QUICK.proposal_bytes_max + 1), link, 41, WriteClass.ORDINARY)
+        runtime_of(peer).server_proposes(bytes(QUICK.proposal_bytes_max + 1), link, 41, WriteClass.ORDINARY)
         assert link.answered.get(timeout=LONG_S) == (41, Overloaded())
-        runtime_of(peer).application_reads(application_messages.Read(), link, 42)
+        runtime_of(peer).server_reads(application_messages.Read(), link, 42)
         number, read_at = link.answered.get(timeout=LONG_S)
         assert number == 42
         assert isinstance(read_at, ReadAt)
         assert read_at.index >= answer.index
         wait_for(lambda: peer.status()["last_applied"] == peer.status()["last_index"])
         assert peer.status()["application"]
-        runtime_of(peer).application_gone(link)
+        runtime_of(peer).server_gone(link)
         wait_for(lambda: not peer.status()["application"])
 
     def test_the_end_of_an_old_link_does_not_detach_the_new_one_timing_sensitive(self, begin: Begin) -> None:
@@ -195,10 +195,10 @@ class TestApplication:
         wait_for_state(peer, "running")
         earlier, present = Link(), Link()
         for link in (earlier, present):
-            runtime_of(peer).application_attaches(ATTACH, link)
+            runtime_of(peer).server_attaches(ATTACH, link)
             assert link.ready.wait(LONG_S)
-        runtime_of(peer).application_gone(earlier)
+        runtime_of(peer).server_gone(earlier)
         # once this read is answered, the end of the old link has been handled
-        runtime_of(peer).application_reads(application_messages.Read(), present, 1)
+        runtime_of(peer).server_reads(application_messages.Read(), present, 1)
         assert present.answered.get(timeout=LONG_S) == (1, NotLeader(leader=None))
         assert peer.status()["application"]

@@ -109,8 +109,8 @@ def test_each_duty_runs_only_in_its_own_daemon_timing_sensitive(
     peers: dict[MemberId, Peer] = request.getfixturevalue("peers")
     for number in range(20):
         leader, entry = leader_of(peers), join_batches([raw_batch([b"from the server"])])
-        leader.runtime.application_proposes(entry, leader.application, 2 * number, WriteClass.ORDINARY)
-        leader.runtime.application_reads(application_messages.Read(), leader.application, 2 * number + 1)
+        leader.runtime.server_proposes(entry, leader.application, 2 * number, WriteClass.ORDINARY)
+        leader.runtime.server_reads(application_messages.Read(), leader.application, 2 * number + 1)
         propose(peers, b"%d" % number)
     wait_for(lambda: all(b"19" in peer.application.journal.commands for peer in peers.values()))
     assert [peer.runtime.stop(LONG_S) for peer in peers.values()] == [[], [], []]
@@ -396,12 +396,12 @@ def test_a_lagging_member_catches_up_from_a_snapshot_timing_sensitive(
     before = lagging.application
     wait_for(lambda: before.closed)  # the lagging member's next entry has been compacted everywhere
 
-    before.host.detach()
+    before.applier.detach()
     lagging.attach(cluster_id=lagging.cluster_id)
     restore = before.restores.get(timeout=LONG_S)
     restored = Application()
-    restored.host.restore(read_through(lagging, restore))
-    assert restored.host.applied_index == restore.index > before.host.applied_index
+    restored.applier.restore(read_through(lagging, restore))
+    assert restored.applier.applied_index == restore.index > before.applier.applied_index
     lagging.attach(restored, cluster_id=restore.cluster_id)
     assert restored.ready.wait(LONG_S)
     propose(peers, b"the end")

@@ -127,7 +127,7 @@ class TestExplicitRequests:
         elif end == "file":
             bench.filed(FileStep.ENDED, "no space")
         else:
-            bench.manager.application_changed(bench.now_ms)
+            bench.manager.server_changed(bench.now_ms)
         bench.filed(FileStep.ENDED)
         assert [number for number, _ in bench.ports.ended] == [7, 8]
         why = {"rejected": "it cannot", "file": "no space"}
@@ -291,9 +291,9 @@ class TestAbandoningAJob:
             bench.poll(1_000)
         assert bench.abandoned_jobs == []
         assert len(bench.slice_requests) < 20
-        assert bench.manager.awaits_application
+        assert bench.manager.awaits_server
         assert len(bench.deliver_slice(ends=True).stores) == 1
-        assert not bench.manager.awaits_application
+        assert not bench.manager.awaits_server
 
     def test_a_stalled_fetch_is_abandoned_at_the_timeout(self) -> None:
         bench = Bench().fetching()
@@ -344,7 +344,7 @@ class TestAbandoningAJob:
         """A new application attaches before the file is removed, and the old application's rejection arrives late."""
         bench = Bench().taking().deliver_slice()
         for _ in range(2):
-            bench.manager.application_changed(bench.now_ms)
+            bench.manager.server_changed(bench.now_ms)
         bench.reject().poll(STALL_TIMEOUT_MS)
         assert bench.abandoned_jobs == [bench.job]
         assert [kind for kind, _ in bench.ends] == ["snapshot_failed"]
@@ -355,7 +355,7 @@ class TestAbandoningAJob:
     def test_a_new_application_does_not_affect_a_fetch_or_a_complete_snapshot(self) -> None:
         fetching, whole = Bench().fetching(), Bench().taking().deliver_slice(ends=True)
         for bench in (fetching, whole):
-            bench.manager.application_changed(bench.now_ms)
+            bench.manager.server_changed(bench.now_ms)
             assert bench.abandoned_jobs == []
 
     def test_progress_is_reported_as_text(self) -> None:

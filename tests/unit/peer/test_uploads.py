@@ -102,8 +102,8 @@ class Member(Node):
         wait_for_state(peer, "running")
         self.peer, self.application, epoch = peer, Application(), Epoch(os.urandom(16))
         self.application.gives = runtime_of(peer).slice_arrived
-        self.application.host.attach(epoch)
-        runtime_of(peer).application_attaches(replace(ATTACH, epoch=epoch), self.application)
+        self.application.applier.attach(epoch)
+        runtime_of(peer).server_attaches(replace(ATTACH, epoch=epoch), self.application)
         wait_for(lambda: self.application.ready.is_set() or not self.application.restores.empty())
 
     def kill(self) -> None:
@@ -114,7 +114,7 @@ class Member(Node):
     def write(self, command: bytes = b"x") -> LogIndex:
         started = self.peer.propose(join_batches([raw_batch([command])]), int(LONG_S * 1000))
         assert isinstance(started, Started), started
-        wait_for(lambda: self.application.host.applied_index >= started.index)
+        wait_for(lambda: self.application.applier.applied_index >= started.index)
         return started.index
 
     def flush(self) -> None:

@@ -233,7 +233,7 @@ def test_a_killed_leader_catches_up_after_its_restart(only: ProcessKind | None) 
     store.until(lambda: store.leader not in (None, old))
     store.write()
     old.start()
-    store.until(lambda: old.host is not None and old.application.machine.total == 2)
+    store.until(lambda: old.applier is not None and old.application.machine.total == 2)
 
 
 def test_a_restart_replays_only_the_log_after_a_snapshot() -> None:
@@ -244,7 +244,7 @@ def test_a_restart_replays_only_the_log_after_a_snapshot() -> None:
     member = store.members[1]
     member.kill()
     member.start()
-    store.until(lambda: member.host is not None and member.application.machine.total == 201)
+    store.until(lambda: member.applier is not None and member.application.machine.total == 201)
     assert len(member.peer.storage.recovered.entries) < 100
     assert member.application.machine.applied_here < 100
 

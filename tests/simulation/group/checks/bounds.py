@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.settings import HostLimits
 from raft_actors.core.effects import SendReply
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES
@@ -48,9 +48,9 @@ def check_peer(engine: PeerEngine, name: str, waiting_requests: int) -> None:
             _require(name, "appends under way", len(progress.appends), state.settings.appends_in_flight_max)
 
 
-def check_host(host: ApplicationHost, name: str) -> None:
+def check_applier(applier: Applier, name: str) -> None:
     """Checks the queues of a running application."""
-    proposals, reads = host._proposals, host._reads
+    proposals, reads = applier._proposals, applier._reads
     limits = proposals._limits
     waiting = proposals._waiting.values()
     tickets = sum(len(each.tickets) for each in waiting)
@@ -64,9 +64,9 @@ def check_host(host: ApplicationHost, name: str) -> None:
     classes = Counter(entry[0].attempt.write_class for entry in proposals._in_flight.values())
     _require(name, "open proposals of a class", max(classes.values(), default=0), limits.proposals_in_flight_max)
     _require(name, "remembered attempts", len(proposals._ended), limits.attempts_remembered_max)
-    _require(name, "hash points", len(host._state_hash._hash_points), host._state_hash._hash_points_max)
+    _require(name, "hash points", len(applier._state_hash._hash_points), applier._state_hash._hash_points_max)
     _require(name, "waiting reads", reads.waiting_count, limits.reads_waiting_max)
-    sessions = host._sessions
+    sessions = applier._sessions
     _require(name, "sessions", len(sessions._sessions), sessions.limits.sessions_max)
     for session in sessions._sessions.values():
         kept = session.applied

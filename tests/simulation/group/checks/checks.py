@@ -127,10 +127,10 @@ class Checks:
         """Runs the checks after an event at this member."""
         if member.engine is not None:
             self.after_peer_event(member.member_id)
-        if member.host is not None:
-            self.read_leases.applied(member.host.applied_index)
+        if member.applier is not None:
+            self.read_leases.applied(member.applier.applied_index)
             self.primitives.require_agreement()
-            self._machines.after_event(member.member_id, member.host)
+            self._machines.after_event(member.member_id, member.applier)
 
     def after_peer_event(self, member_id: MemberId) -> None:
         """Runs the checks after an event that affected only the member's peer."""
@@ -195,8 +195,8 @@ class Checks:
 
     def restored(self, member: SimMember) -> None:
         """Reports that the member's application has restored a snapshot."""
-        assert member.host is not None, f"member {member.member_id} has no application"
-        self._machines.restored(member.member_id, member.host)
+        assert member.applier is not None, f"member {member.member_id} has no application"
+        self._machines.restored(member.member_id, member.applier)
 
     def done(self, index: int, term: int, directory_id: DirectoryId, member: str) -> None:
         """Reports that this directory's application has acknowledged a batch of this entry."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.protocol.application_messages import Provenance
 from tests.simulation.group.checks import bounds
@@ -19,16 +19,16 @@ from tests.simulation.group.checks.violation import SimMember, Violation
 NOBODY = Provenance(computed_by=DirectoryId(bytes(DIRECTORY_ID_BYTES)), agreed=None)
 """A fixed provenance, so that the snapshots of different members can be compared."""
 CHECK_EVERY = 32
-"""A host's queues are checked once in this many applied entries."""
+"""An applier's queues are checked once in this many applied entries."""
 
 
 class _Seen:
-    """A host's state at the last check."""
+    """An applier's state at the last check."""
 
-    __slots__ = ("applied_index", "checked_at", "host")
+    __slots__ = ("applied_index", "applier", "checked_at")
 
-    def __init__(self, host: ApplicationHost) -> None:
-        self.host = host
+    def __init__(self, applier: Applier) -> None:
+        self.applier = applier
         self.applied_index = 0
         self.checked_at = 0
 
@@ -61,14 +61,14 @@ class Machines:
         self._never: set[bytes] = set()
         """Unique commands of which a client was told that they did not happen."""
 
-    # -- hosts --------------------------------------------------------------------------------------------------------
+    # -- appliers ------------------------------------------------------------------------------------------------------
 
-    def after_event(self, member_id: MemberId, host: ApplicationHost) -> None:
+    def after_event(self, member_id: MemberId, applier: Applier) -> None:
         """Something happened at this application."""
         seen = self._seen.get(member_id)
-        if seen is None or seen.host is not host:
-            seen = self._seen[member_id] = _Seen(host)
-        applied_index = host.applied_index
+        if seen is None or seen.applier is not applier:
+            seen = self._seen[member_id] = _Seen(applier)
+        applied_index = applier.applied_index
         if applied_index == seen.applied_index:
             return
         if applied_index < seen.applied_index:
@@ -79,28 +79,28 @@ class Machines:
                 f"application {member_id} applied {applied_index}, committed is {len(self._commits)}",
             )
         seen.applied_index = applied_index
-        if member_id not in self.known_to_differ and host.stopped is None:
+        if member_id not in self.known_to_differ and applier.stopped is None:
             state_hash, first = self._state_hashes.setdefault(
-                applied_index, (host.state_hash, f"application {member_id}")
+                applied_index, (applier.state_hash, f"application {member_id}")
             )
-            if state_hash != host.state_hash:
+            if state_hash != applier.state_hash:
                 raise Violation(
                     "state machine safety", f"application {member_id} differs at {applied_index} from {first}"
                 )
         if applied_index >= seen.checked_at + CHECK_EVERY:
             seen.checked_at = applied_index
-            bounds.check_host(host, f"application {member_id}")
+            bounds.check_applier(applier, f"application {member_id}")
 
-    def restored(self, member_id: MemberId, host: ApplicationHost) -> None:
+    def restored(self, member_id: MemberId, applier: Applier) -> None:
         """Checks that a restored application has the state hash that is known for its index."""
-        known = self._state_hashes.get(host.applied_index)
-        if member_id not in self.known_to_differ and (known is None or known[0] != host.state_hash):
+        known = self._state_hashes.get(applier.applied_index)
+        if member_id not in self.known_to_differ and (known is None or known[0] != applier.state_hash):
             raise Violation(
                 "state machine safety",
-                f"application {member_id} was restored at {host.applied_index} and differs from "
+                f"application {member_id} was restored at {applier.applied_index} and differs from "
                 f"{known[1] if known else 'nobody: no one has been there'}",
             )
-        self.after_event(member_id, host)
+        self.after_event(member_id, applier)
 
     def hash_at(self, index: int) -> bytes | None:
         """Returns the state hash at this index, if any application has been there."""
@@ -109,19 +109,19 @@ class Machines:
 
     def equal(self, members: Iterable[SimMember]) -> None:
         """All these members' machines hold the same."""
-        first: tuple[MemberId, ApplicationHost] | None = None
+        first: tuple[MemberId, Applier] | None = None
         for member in members:
-            host = member.host
-            if host is None:
+            applier = member.applier
+            if applier is None:
                 raise Violation("equal machines", f"member {member.member_id} has no application")
-            bounds.check_host(host, f"application {member.member_id}")
+            bounds.check_applier(applier, f"application {member.member_id}")
             if first is None:
-                first = (member.member_id, host)
+                first = (member.member_id, applier)
                 continue
             for what, value, expected in (
-                ("applied", host.applied_index, first[1].applied_index),
-                ("a hash chain", host.state_hash, first[1].state_hash),
-                ("a snapshot", _snapshot(host), _snapshot(first[1])),
+                ("applied", applier.applied_index, first[1].applied_index),
+                ("a hash chain", applier.state_hash, first[1].state_hash),
+                ("a snapshot", _snapshot(applier), _snapshot(first[1])),
             ):
                 if value != expected:
                     raise Violation(
@@ -192,6 +192,6 @@ class Machines:
         raise Violation("not done is definite", f"a client was told that {command!r:.200} did not happen, and it did")
 
 
-def _snapshot(host: ApplicationHost) -> bytes:
+def _snapshot(applier: Applier) -> bytes:
     """The whole state, sessions too."""
-    return b"".join(host.snapshot(NOBODY))
+    return b"".join(applier.snapshot(NOBODY))

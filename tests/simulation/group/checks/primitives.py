@@ -32,7 +32,7 @@ class Primitives:
             for command, result in zip(commands, results, strict=True):
                 self.model.judge(command, result)
             self.model.compare(query)
-        except Disagreement as disagreement:  # raised here, the host would take it for a fault of the machine
+        except Disagreement as disagreement:  # raised here, the applier would take it for a fault of the machine
             self._first = self._first or disagreement
 
     def require_agreement(self) -> None:

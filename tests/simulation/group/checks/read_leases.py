@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.application.reads import ReadLease
 from raft_actors.clock import Clock
 from tests.simulation.group.checks.violation import Violation
@@ -16,7 +16,7 @@ from tests.simulation.group.checks.violation import Violation
 
 class _Holder(NamedTuple):
     name: str
-    host: ApplicationHost
+    applier: Applier
     clock: Clock
 
 
@@ -28,9 +28,9 @@ class ReadLeases:
         self._applied_index = 0
         """The highest that any application has applied."""
 
-    def granted(self, name: str, host: ApplicationHost, lease: ReadLease, clock: Clock) -> None:
+    def granted(self, name: str, applier: Applier, lease: ReadLease, clock: Clock) -> None:
         """A server has got or renewed its lease."""
-        self._holders[lease] = _Holder(name, host, clock)
+        self._holders[lease] = _Holder(name, applier, clock)
         self._check()
 
     def applied(self, index: int) -> None:
@@ -39,11 +39,11 @@ class ReadLeases:
         self._check()
 
     def _check(self) -> None:
-        for lease, (name, host, clock) in list(self._holders.items()):
+        for lease, (name, applier, clock) in list(self._holders.items()):
             index = lease.index_at(clock.now_ms())
             if index is None:
                 del self._holders[lease]
-            elif (shown := max(index, host.applied_index)) < self._applied_index:
+            elif (shown := max(index, applier.applied_index)) < self._applied_index:
                 raise Violation(
                     "a read lease misses nothing",
                     f"{name} would answer from index {shown}, and another has applied {self._applied_index}",

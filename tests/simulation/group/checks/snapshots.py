@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from raft_actors.application.host import read_version
+from raft_actors.application.applier import read_version
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.protocol.codec import FieldReader

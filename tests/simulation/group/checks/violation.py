@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from raft_actors.application.host import ApplicationHost
+from raft_actors.application.applier import Applier
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.engine import PeerEngine
 
@@ -34,7 +34,7 @@ class SimMember(Protocol):
         """The running peer; None: it is down."""
 
     @property
-    def host(self) -> ApplicationHost | None:
+    def applier(self) -> Applier | None:
         """The running application; None: it is down."""
 
 

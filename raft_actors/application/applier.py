@@ -1,13 +1,13 @@
-"""`ApplicationHost` applies committed log entries to a state machine, and answers the clients that wait for them.
+"""`Applier` applies committed log entries to a state machine, and answers the clients that wait for them.
 
-The host does no I/O and reads no clock. Its *shell* (server.py) passes in clients' calls and the
+The applier does no I/O and reads no clock. Its server (server.py) passes in clients' calls and the
 messages of the *peer*, the process that runs Raft. An *epoch* identifies one connection to that peer. An *attempt* is
 one try of a client to submit a batch of commands.
 
-The shell names each waiting caller by a *ticket*. It calls `take_answers` after every call to the host, even one that
-raised, and `expire` periodically. Every ticket gets exactly one answer, by its deadline at the latest.
+The server names each waiting caller by a *ticket*. It calls `take_answers` after every call to the applier, even one
+that raised, and `expire` periodically. Every ticket gets exactly one answer, by its deadline at the latest.
 
-The host also keeps the *state hash*, a running hash of all applied entries and their results. Members compare it to
+The applier also keeps the *state hash*, a running hash of all applied entries and their results. Members compare it to
 detect a state machine that is not deterministic: such a machine's results differ long before a user notices.
 """
 
@@ -147,7 +147,7 @@ class _WrongResult(TypeError):
     """A method of the machine returned something unusable. The message has no value of a user."""
 
 
-class ApplicationHost:
+class Applier:
     """One state machine, its sessions and its callers. Used by one thread at a time."""
 
     def __init__(
@@ -159,7 +159,7 @@ class ApplicationHost:
         versions: Versions | None = None,
     ) -> None:
         """`machine` and `sessions` follow the genesis record. `limits` are local to this process, and so is `ended`,
-        which holds the attempts that ended at earlier hosts. `versions` are those of a user's class."""
+        which holds the attempts that ended at earlier appliers. `versions` are those of a user's class."""
         limits = limits or HostLimits()
         self._machine = machine
         self._batch_machine = BatchMachine(machine)
@@ -169,7 +169,7 @@ class ApplicationHost:
         self._proposals = Proposals(limits, ended, None if versions is None else versions.own)
         self._versions = versions
         self._has_own_commands = False
-        """Whether this host has applied commands that were tagged with its own version."""
+        """Whether this applier has applied commands that were tagged with its own version."""
         self._reads = Reads(limits)
         self.epoch: Epoch | None = None
         """The epoch of the current attachment; None while detached."""
@@ -179,11 +179,11 @@ class ApplicationHost:
         """The last entry applied; 0 before the first."""
         self._applied_term = Term(0)
         self.stopped: Stopped | None = None
-        """Why this host has stopped applying, as reported to the peer; None while it runs."""
+        """Why this applier has stopped applying, as reported to the peer; None while it runs."""
         self.provenance: Provenance | None = None
         """Provenance of the snapshot that this state was restored from; None: every entry was applied here."""
         self.slow_calls = SlowCalls()
-        """Times the machine's methods, if the shell replaces it with one that has a clock."""
+        """Times the machine's methods, if the server replaces it with one that has a clock."""
 
     @property
     def machine(self) -> StateMachine:
@@ -234,8 +234,8 @@ class ApplicationHost:
     def attach(self, epoch: Epoch) -> None:
         """The peer accepted `epoch` and sends entries from `applied_index + 1`. Raises `ApplicationStopped`.
 
-        Earlier proposals end as unknown. If the peer cannot continue from this state, the shell detaches this host and
-        creates a new one instead.
+        Earlier proposals end as unknown. If the peer cannot continue from this state, the server detaches this applier
+        and creates a new one instead.
         """
         self._raise_if_stopped()
         assert epoch != self.epoch, "every attachment needs a new epoch"
@@ -309,13 +309,13 @@ class ApplicationHost:
         return itertools.chain(pack_fields(itertools.chain(fields, self._sessions.fields())), tuple(first), machine)
 
     def restore(self, chunks: Iterable[memoryview]) -> None:
-        """Restore a snapshot into a host that has applied nothing yet.
+        """Restore a snapshot into an applier that has applied nothing yet.
 
         Raises `ApplicationStopped` if the class refuses the snapshot's version. Also raises `Malformed`,
-        `MachineFailed`, or any exception from the store's `restore`. The host is then unusable.
+        `MachineFailed`, or any exception from the store's `restore`. The applier is then unusable.
         """
-        assert self.applied_index == 0, "a host that has applied something is not restored, another one is made"
-        assert self.epoch is None, "a host is restored before it is attached"
+        assert self.applied_index == 0, "an applier that has applied something is not restored, another one is made"
+        assert self.epoch is None, "an applier is restored before it is attached"
         reader = FieldReader(chunks)
         version = read_version(reader)
         applied_index, applied_term, state_hash = reader.read(int), reader.read(int), reader.read(bytes)
@@ -377,7 +377,7 @@ class ApplicationHost:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _apply_entry(self, entry: Entry, proposal: int | None) -> None:
-        """Apply one entry. `proposal`: this host's number for the entry, if callers here may be waiting for it."""
+        """Apply one entry. `proposal`: this applier's number for the entry, if callers here may be waiting for it."""
         index = entry.index
         assert index == self.applied_index + 1, (
             f"entry {index} after {self.applied_index}: they come in the log's order"
@@ -405,7 +405,7 @@ class ApplicationHost:
         self._has_own_commands = self._has_own_commands or logged == versions.own
 
     def _refuse(self, stopped: Stopped) -> ApplicationStopped:
-        """Stop this host before the class sees data of a version that it does not allow."""
+        """Stop this applier before the class sees data of a version that it does not allow."""
         self.stopped = stopped
         self._end_epoch(STOPPED)
         return ApplicationStopped(stopped.describe(), index=stopped.index, why=stopped.why)
@@ -460,7 +460,7 @@ class ApplicationHost:
             raise self._stop(index, failure) from failure
 
     def _stop(self, index: LogIndex, failure: BaseException) -> ApplicationStopped:
-        """Stop this host: the machine raised, and may have applied part of the change."""
+        """Stop this applier: the machine raised, and may have applied part of the change."""
         self.stopped = Stopped(index=index, why=_describe_failure(failure))
         self._end_epoch(STOPPED)
         return self._stop_error(self.stopped)

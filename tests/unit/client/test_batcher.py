@@ -1,6 +1,6 @@
-"""The client engine: batching, finding the leader, retries, and the outcome of each operation.
+"""The client batcher: batching, finding the leader, retries, and the outcome of each operation.
 
-`Rig` connects one engine to a group in this process, with a manual clock. `rig.pump()` runs the engine without
+`Rig` connects one batcher to a group in this process, with a manual clock. `rig.pump()` runs the batcher without
 advancing time. `rig.effect` decides what the network does to each call, for example deliver, hold or lose it.
 """
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.client.engine import GATHERED_MAX, RETURN_SHARE
+from raft_actors.client.batcher import GATHERED_MAX, RETURN_SHARE
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind
 from raft_actors.core.types import LogIndex, Term
@@ -103,7 +103,7 @@ class TestBatches:
 
     def test_callers_answered_together_share_the_next_batch_if_they_return_soon(self) -> None:
         rig, answer_ms = Rig(effect=lambda _: "hold"), 40
-        for _ in range(20):  # the engine learns the response time
+        for _ in range(20):  # the batcher learns the response time
             rig.submit()
             rig.pump()
             rig.now_ms += answer_ms
@@ -143,7 +143,7 @@ class TestBatches:
             rig.held.clear()
             first, *_ = requests = decode_query(call.data).requests
             part = QueryDone(results=join_fragments([first, *requests[1:2]]), failed=(), applied_index=LogIndex(1))
-            rig.engine.answered(call.number, QUERY_ANSWER.encode(part), rig.now_ms)
+            rig.batcher.answered(call.number, QUERY_ANSWER.encode(part), rig.now_ms)
             rig.pump()
         assert [rig.result(number) for number in numbers] == [b"%d" % i for i in range(5)]
 
@@ -164,7 +164,7 @@ class TestBatches:
         rig.effect = lambda call: "hold"
         rig.submit(timeout_ms=300)
         rig.pump()
-        rig.engine.answered(rig.held[0].number, data, rig.now_ms)
+        rig.batcher.answered(rig.held[0].number, data, rig.now_ms)
         rig.pass_time(300)
         assert rig.result(2).outcome == "unknown"
 
@@ -391,14 +391,14 @@ class TestFindingTheLeader:
 
 
 class TestAttemptTimeouts:
-    def test_the_engine_sleeps_until_the_attempt_timeout(self) -> None:
+    def test_the_batcher_sleeps_until_the_attempt_timeout(self) -> None:
         rig = Rig(limits=ClientLimits(calls_in_flight_max=1)).connected()
         rig.effect = lambda call: "hold"
         rig.submit()
         rig.pump()
         number = rig.submit()  # too many calls in flight: this command waits for the first answer
         rig.pump()
-        assert rig.engine.next_tick_ms(rig.now_ms) == rig.now_ms + rig.limits.attempt_ms
+        assert rig.batcher.next_tick_ms(rig.now_ms) == rig.now_ms + rig.limits.attempt_ms
         rig.effect = lambda call: "deliver"
         rig.deliver_held()
         assert rig.result(number) == b"3"
@@ -489,7 +489,7 @@ class TestAttemptTimeouts:
             rig.pass_time(1_000)
         open_there = [call for call in rig.held if call.kind is OperationKind.CONTACT]
         assert 4 < len(open_there) <= 32
-        assert len(rig.engine._calls) == len(rig.held)
+        assert len(rig.batcher._calls) == len(rig.held)
 
     def test_a_call_that_could_not_be_sent_is_not_counted_as_an_attempt(self) -> None:
         rig = Rig().connected()
@@ -526,7 +526,7 @@ class TestAttemptTimeouts:
         rig.group.elect(None)
         rig.submit(timeout_ms=100)
         rig.pass_time(100)
-        assert not rig.engine._timeouts.is_quick
+        assert not rig.batcher._timeouts.is_quick
         for leader in rig.group.members:
             rig.group.elect(leader)
             number = rig.submit()
@@ -646,7 +646,7 @@ class TestOutcomes:
         rig.effect = lambda call: "hold"
         number = rig.submit(timeout_ms=1_000)
         rig.pump()
-        rig.engine.answered(rig.held.pop().number, ANSWER.encode(Unknown(why="test")), rig.now_ms)
+        rig.batcher.answered(rig.held.pop().number, ANSWER.encode(Unknown(why="test")), rig.now_ms)
         rig.effect = lambda call: "reject"
         rig.pass_time(1_000)
         assert rig.result(number).outcome == "unknown"
@@ -687,7 +687,7 @@ class TestOutcomes:
         rig.group.rejection = ServerLogFull(is_disk=False, why="a long log")
         rig.pass_time(100)
         assert number not in rig.outcomes
-        rig.engine.answered(first.number, answer, rig.now_ms)
+        rig.batcher.answered(first.number, answer, rig.now_ms)
         rig.pump()
         assert rig.result(number) == b"2"
 
@@ -696,7 +696,7 @@ class TestOutcomes:
         rig.effect = lambda call: "hold"
         number = rig.submit(b"x" * 100)
         rig.pump()
-        rig.engine.answered(rig.held[0].number, ANSWER.encode(TooLarge(bytes_max=50)), rig.now_ms)
+        rig.batcher.answered(rig.held[0].number, ANSWER.encode(TooLarge(bytes_max=50)), rig.now_ms)
         rig.pump()
         assert (rig.result(number).outcome, rig.result(number).bytes_max) == ("not_done", 50)
 
@@ -706,7 +706,7 @@ class TestOutcomes:
         rig.effect = lambda call: "hold"
         number = rig.submit()
         rig.pump()
-        rig.engine.answered(rig.held[0].number, ANSWER.encode(answer), rig.now_ms)
+        rig.batcher.answered(rig.held[0].number, ANSWER.encode(answer), rig.now_ms)
         rig.pump()
         assert rig.result(number).outcome == "not_done"
 
@@ -728,7 +728,7 @@ class TestOutcomes:
         sent = rig.submit()
         rig.pump()
         waiting = rig.submit()
-        rig.engine.close()
+        rig.batcher.close()
         rig.pump()
         assert rig.result(sent).outcome == "unknown"
         assert rig.result(waiting).outcome == "not_done"
@@ -753,7 +753,7 @@ class TestOperationsThatBeginTogether:
         if leader is not None:
             rig.effect = lambda _: "lose"
         began_ms, timeouts_ms = rig.now_ms, [700, 200, 9_000, 200, 500]
-        rig.engine.begin(
+        rig.batcher.begin(
             [Operation(OperationKind.COMMAND, b"x", ms, began_ms + ms, -n) for n, ms in enumerate(timeouts_ms, 1)]
         )
         for at_ms in sorted({ms - early for ms in timeouts_ms for early in (0, 1)}):

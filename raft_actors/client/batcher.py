@@ -1,20 +1,20 @@
 """The client's state machine: batches operations, finds the leader, retries, and manages the session.
 
 An *operation* is one command or query of a user. Operations travel in *batches*, and an *attempt* is one call that
-carries a batch. The *session* lets the group recognise a retried batch (operation.py). The engine does no I/O: the
+carries a batch. The *session* lets the group recognise a retried batch (operation.py). The batcher does no I/O: the
 sender thread (sender.py) passes in operations, answers and the time, and makes the calls that `next_calls` returns.
 
-Sending. The engine builds batches only while it knows the leader. Otherwise it sends a read to all members at once. The
-leader's answer identifies the leader, and contains the applied index that a session opens with. New operations stay
+Sending. The batcher builds batches only while it knows the leader. Otherwise it sends a read to all members at once.
+The leader's answer identifies the leader, and contains the applied index that a session opens with. New operations stay
 queued meanwhile. A batch that is rejected, fails or times out is sent again, unchanged, to the current leader. A late
 answer to any earlier attempt is still accepted.
 
-Outcomes. A batch succeeds as soon as any attempt succeeds. The engine gives a batch up when the last deadline of its
+Outcomes. A batch succeeds as soon as any attempt succeeds. The batcher gives a batch up when the last deadline of its
 operations passes. The outcome is then "unknown" if any attempt lacks a definite answer, and "not_done" otherwise
 (protocol/client_messages.py defines which answers are definite). If a command's deadline passes before the last
 deadline of its batch, the command's outcome is "unknown", because the batch is still being retried.
 
-Barrier writes. After the engine gives a batch up, a duplicate of the batch may still be in flight. The group ignores
+Barrier writes. After the batcher gives a batch up, a duplicate of the batch may still be in flight. The group ignores
 such duplicates once it has applied a later batch with a higher `acked_below` (operation.py). If the client has nothing
 else to send, it sends an empty batch for this purpose: the barrier write.
 
@@ -22,7 +22,7 @@ The sender thread's loop calls `begin` for new operations, `answered` for answer
 `next_calls`, and `take_ended` for the outcomes.
 
 A call is *open* until it is answered or fails. "Flow control" in docs/internals/design/client.md explains how many
-calls may be open, when the engine stops waiting for one, and when it repeats one.
+calls may be open, when the batcher stops waiting for one, and when it repeats one.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ GATHERED_MAX: Final = 512
 into groups, and the client encodes one group's batch while the members process another's."""
 
 
-class ClientEngine:
+class Batcher:
     """The operations of one client. Used by one thread at a time."""
 
     def __init__(self, limits: ClientLimits, rng: random.Random, draw_client_id: Callable[[], ClientId]) -> None:
@@ -151,7 +151,7 @@ class ClientEngine:
         self._machine_stopped: str | None = None
         """Why a member's state machine has stopped, if a server has said so since the last successful call."""
         self.hung_call: str | None = None
-        """Which method of a user's class hangs, for the errors of passed deadlines. The engine's caller sets it."""
+        """Which method of a user's class hangs, for the errors of passed deadlines. The batcher's caller sets it."""
 
     # -- the caller -----------------------------------------------------------------------------------------------
 
@@ -294,9 +294,9 @@ class ClientEngine:
     # -- direct attempts ------------------------------------------------------------------------------------------
 
     def open_fast_path(self, now_ms: int) -> FastPath | None:
-        """Returns a fast path if the engine is idle and the group answers quickly and reliably, and otherwise None.
+        """Returns a fast path if the batcher is idle and the group answers quickly and reliably, and otherwise None.
 
-        After this returns a fast path, `recall` must be the next method that is called on the engine.
+        After this returns a fast path, `recall` must be the next method that is called on the batcher.
         """
         session, route = self._session, self._route
         if self._operations or session.unfinished_count or session.owes_barrier_write:
@@ -304,7 +304,7 @@ class ClientEngine:
         if not self._timeouts.is_quick or self._timeouts.ms > self._limits.attempt_ms:
             return None
         pace = None if route.leader is None else self._paces[route.leader]
-        # Only the engine can repeat a call, or outwait a busy server, and still accept the first answer.
+        # Only the batcher can repeat a call, or outwait a busy server, and still accept the first answer.
         if pace is not None and (pace.is_lossy or pace.is_busy):
             return None
         if any(now_ms < max(each.backoff.until_ms, each.expected_until_ms) for each in self._pending.values()):
@@ -326,7 +326,7 @@ class ClientEngine:
     def recall(self, fast_path: FastPath) -> Operation | None:
         """Close the fast path. If a caller is using it, take over that caller's operation and return the operation.
 
-        If the caller may already have sent its attempt, the engine tracks the attempt as an open call.
+        If the caller may already have sent its attempt, the batcher tracks the attempt as an open call.
         """
         last = fast_path.recall()
         if fast_path.served_ms is not None and self._route.leader is not None:

@@ -1,10 +1,10 @@
-"""The client engine's sessions, which make a retried command apply exactly once.
+"""The client batcher's sessions, which make a retried command apply exactly once.
 
 A client first learns an applied log index from the leader (*first contact*). Its batches carry that index as `opens`
 until the session is open, and `acked_below`, the sequence number below which it will retry nothing.
 
-`Rig` connects one engine to a group in this process, with a manual clock. `rig.effect` decides what the network does to
-each call.
+`Rig` connects one batcher to a group in this process, with a manual clock. `rig.effect` decides what the network does
+to each call.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class TestFirstContact:
         calls = len(rig.calls)
         rig.pass_time(5_000)
         assert len(rig.calls) == calls
-        assert rig.engine.next_tick_ms(rig.now_ms) is None
+        assert rig.batcher.next_tick_ms(rig.now_ms) is None
 
     def test_an_idle_session_needs_first_contact_even_if_the_leader_is_known(self) -> None:
         rig = Rig(limits=ClientLimits(session_idle_ms=2_000)).connected()
@@ -217,7 +217,7 @@ class TestBarrierWrite:
         rig.submit(timeout_ms=300)
         rig.pass_time(5_000)
         assert len(submits(rig)) == 2
-        assert rig.engine.next_tick_ms(rig.now_ms) is None
+        assert rig.batcher.next_tick_ms(rig.now_ms) is None
 
     def test_no_barrier_is_needed_if_every_attempt_was_rejected(self) -> None:
         rig = Rig().connected()

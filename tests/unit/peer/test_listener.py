@@ -1,4 +1,4 @@
-"""`ApplicationListener` is the peer's end of the Unix socket to its application (the state machine's process).
+"""`ServerListener` is the peer's end of the Unix socket to its application (the state machine's process).
 
 Threads and sockets are real. The test plays both sides: `Client` is the application, and `Host` is the peer's runtime,
 to which the listener hands requests.
@@ -21,8 +21,8 @@ from raft_actors.core.types import EntryId, LogIndex, Term, WriteClass
 from raft_actors.failures import Failures
 from raft_actors.peer.delivery import listener as listener_module
 from raft_actors.peer.delivery.feed import ApplyCall
-from raft_actors.peer.delivery.listener import ApplicationConnection, ApplicationListener
-from raft_actors.peer.environment import ApplicationLink
+from raft_actors.peer.delivery.listener import ServerConnection, ServerListener
+from raft_actors.peer.environment import LinkToServer
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import (
     Applied,
@@ -64,9 +64,9 @@ class Host:
 
     def __init__(self) -> None:
         self.ready = True
-        self.links: queue.SimpleQueue[ApplicationLink] = queue.SimpleQueue()
+        self.links: queue.SimpleQueue[LinkToServer] = queue.SimpleQueue()
         self.asked: queue.SimpleQueue[tuple[object, ...]] = queue.SimpleQueue()
-        self.gone: list[ApplicationLink] = []
+        self.gone: list[LinkToServer] = []
         self.is_taking_snapshot = False
         self.write_timeouts = 0
 
@@ -77,13 +77,13 @@ class Host:
     def running(self) -> Host | NotReady:
         return self if self.ready else NotReady(why="still starting")
 
-    def application_attaches(self, request: application_messages.Attach, link: ApplicationLink) -> None:
+    def server_attaches(self, request: application_messages.Attach, link: LinkToServer) -> None:
         self.links.put(link)
 
-    def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
+    def server_proposes(self, data: bytes, link: LinkToServer, number: int, write_class: WriteClass) -> None:
         self.asked.put(("proposes", data, number))
 
-    def application_reads(self, request: application_messages.ReadRequest, link: ApplicationLink, number: int) -> None:
+    def server_reads(self, request: application_messages.ReadRequest, link: LinkToServer, number: int) -> None:
         self.asked.put(("reads", number))
 
     def slice_arrived(self, job: int, slice_: Slice, data: memoryview) -> None:
@@ -92,7 +92,7 @@ class Host:
     def slice_rejected(self, rejected: application_messages.SliceRejected) -> None:
         self.asked.put(("rejects", rejected))
 
-    def application_gone(self, link: ApplicationLink) -> None:
+    def server_gone(self, link: LinkToServer) -> None:
         self.gone.append(link)
 
 
@@ -129,7 +129,7 @@ class Harness:
     def __init__(self) -> None:
         self.host = Host()
         self.address = fresh_address()
-        self.listener = ApplicationListener(self.address, self.host.running, Failures())
+        self.listener = ServerListener(self.address, self.host.running, Failures())
         self._clients: list[Client] = []
 
     def connect(self) -> Client:
@@ -139,7 +139,7 @@ class Harness:
         self._clients.append(Client(client_socket))
         return self._clients[-1]
 
-    def attach(self) -> tuple[Client, ApplicationLink]:
+    def attach(self) -> tuple[Client, LinkToServer]:
         """A client, and the link that its host got."""
         client = self.connect()
         client.send(IpcKind.ATTACH, 0, ATTACH)
@@ -295,7 +295,7 @@ class TestEntries:
 
         here, there = socket.socketpair()
         host, client = Host(), Client(there)
-        connection = ApplicationConnection(Silent(fileno=here.detach()), host.running, Failures())
+        connection = ServerConnection(Silent(fileno=here.detach()), host.running, Failures())
         client.send(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
         assert host.asked.get(timeout=LONG_S) == ("reads", 1)
         client.close()
@@ -382,7 +382,7 @@ class TestStartAndClose:
 
         monkeypatch.setattr(listener_module, "threading", SimpleNamespace(**{**vars(threading), "Event": Impatient}))
         host = Host()
-        waiting = ApplicationListener(address, host.running, Failures())
+        waiting = ServerListener(address, host.running, Failures())
         with closing(waiting):
             assert tried.wait(LONG_S)
             predecessor.close()
@@ -398,21 +398,21 @@ class TestStartAndClose:
         monkeypatch.setattr(listener_module, "PREDECESSOR_S", 0.01)
         with socket.socket(socket.AF_UNIX) as intruder, socket.socket(socket.AF_UNIX) as client_socket:
             bind(intruder, address := fresh_address())
-            with closing(listener := ApplicationListener(address, Host().running, Failures())):
+            with closing(listener := ServerListener(address, Host().running, Failures())):
                 wait_for(lambda: client_socket.connect_ex(native_address(listener.address)) == 0)
                 assert listener.address != address
 
     def test_a_lasting_failure_to_listen_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(listener_module, "RETRY_S", 0.001)
         monkeypatch.setattr(listener_module, "SUCCESSOR_S", 0.01)
-        with closing(ApplicationListener(fresh_address() + "x" * 200, Host().running, failures := Failures())):
+        with closing(ServerListener(fresh_address() + "x" * 200, Host().running, failures := Failures())):
             wait_for(lambda: "it cannot listen for its server: OSError" in str(failures.repeated()))
 
     def test_close_ends_the_wait_for_the_address(self) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
             address = fresh_address()
             bind(predecessor, address)
-            ApplicationListener(address, Host().running, Failures()).close(LONG_S)
+            ServerListener(address, Host().running, Failures()).close(LONG_S)
         assert threads() == []
 
     def test_close_ends_every_connection_and_leaves_no_thread(self, harness: Harness) -> None:
