@@ -14,7 +14,7 @@ In a Ray task, a `ThreadWaiter` releases the task's CPU while it waits (raft_act
 
 The file has three parts: the functions that turn one definition into several methods; `Calls`, through which all
 requests of one client pass; and the two waiters, each with a `Mailbox` for waiting until another thread sends an item.
-A *deadline* (`until_s`) is a time on the monotonic clock of the client's runtime (`Calls.now_s`).
+Deadlines (`until_s`) are times on the monotonic clock of the client's runtime (`Calls.now_s`).
 """
 
 from __future__ import annotations

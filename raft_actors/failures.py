@@ -4,7 +4,7 @@ A loop that survives every exception can hide one forever. So each such loop rec
 process reports those that repeat in its answer to `status`. From there they reach `start`, `status` and `doctor`.
 
 For example, a server fails three times in a row to attach to its peer. `Failures.repeated` then returns "its server
-cannot attach: <the exception>", until an attempt succeeds. The text before the colon is the loop's *activity*.
+cannot attach: <the exception>", until an attempt succeeds. The text before the colon is the argument `activity`.
 """
 
 from __future__ import annotations

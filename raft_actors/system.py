@@ -156,7 +156,7 @@ def _read_kernel_file(path: str) -> str:
 
 # -- local sockets ----------------------------------------------------------------------------------------------------
 #
-# An *address* names a Unix socket. At most one socket is bound to an address, and the address is free again as soon as
+# At most one Unix socket is bound to an address, and the address is free again as soon as
 # that socket closes, even if its process is killed. Linux's abstract namespace behaves so. On macOS an address stands
 # for a file, which outlives its socket, so `bind` first removes the files of closed sockets.
 

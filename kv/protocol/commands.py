@@ -1,11 +1,11 @@
-"""Encodes and decodes the store's requests on keys: *commands* such as put, and *queries* such as get and scan.
+"""Encodes and decodes the store's requests on keys: commands such as put, and queries such as get and scan.
 
 A request's first byte is its `Opcode`. The client calls the encoders, which reject early what the store would reject.
 The state machine (kv/server/machine.py) calls the decoders, which validate everything.
 
-The store numbers all writes with one counter, and a key's version is that *write number*. A *skip* command moves the
-counter forward when a store is created or restored (a new *generation*), so that no version is ever reused. *Log
-time* is the store's own clock, which the log's entries advance, so that it is the same on every member.
+The store numbers all writes with one counter, and a key's version is the number of its last write. A *skip* command
+moves the counter forward when a store is created or restored (a new *generation*), so that no version is ever reused.
+*Log time* is the store's own clock, which the log's entries advance, so that it is the same on every member.
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """
@@ -339,8 +339,8 @@ def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) ->
     `from_a_state`: the store starts from an earlier generation's state. That has two effects:
 
     - If the state's last write number is 900 and the clock reads 1,000, the next write gets 1,001, as in a new store.
-      But if some clock was wrong, the state may have reached 1,200. The counter then jumps from 1,200 by a *leap* of at
-      least `LEAP`. The leap depends on the time, so that two restores of one state continue at different numbers.
+      But if some clock was wrong, the state may have reached 1,200. The counter then jumps from 1,200 by at least
+      `LEAP`. The distance depends on the time, so that two restores of one state continue at different numbers.
     - The state's leases end, and nothing is granted for `pause_ms`. A pause of 0 is safe only if no earlier holder can
       still be running.
     """

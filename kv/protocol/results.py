@@ -1,7 +1,7 @@
 """Encodes and decodes the results of the store's commands and queries.
 
 The state machine calls the encoders, and the client the decoders. A result's first byte is 0 (`OK`), or the code of a
-*rejection* such as a version mismatch. A rejection holds no message text, because all members must compute the same
+`Rejection`, such as a version mismatch. A rejection holds no message text, because all members must compute the same
 bytes. A *contender* is a lease that holds or waits for a lock, semaphore or barrier.
 
 Every decoder raises the rejection that the result holds, or `AnswerMalformed` (outcome unknown) when it holds neither

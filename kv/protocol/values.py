@@ -1,7 +1,7 @@
 """Converts Python values to the bytes that the store holds, and back.
 
-Clients call `encode` and `decode`; the state machine treats values as bytes. Plain data has a *native* encoding, which
-runs no code when it is decoded. Everything else is pickled, if the client allows that.
+Clients call `encode` and `decode`; the state machine treats values as bytes. Plain data is encoded natively, without
+pickle, so decoding it runs no code. Everything else is pickled, if the client allows that.
 
 Native are None, bool, int64, float, str, bytes, list, dict with str keys, and tuple, of exactly these types
 (`type(x) is`), nested up to 64 levels: they come back exactly as they went in, NaNs, -0.0 and the order of a dict

@@ -132,7 +132,7 @@ class KVServer(ApplicationActor):
     async def _one_attempt(self, request: Request[T]) -> Answer:
         """Submits the command once, as its own batch, in the session that all direct callers of this server share."""
         session = self._session
-        batch = session.cut([request.data])
+        batch = session.new_batch([request.data])
         try:
             data = encode_submit(encode_batch(batch), timeout_ms=TIMEOUT_MS, attempt=1, write_class=request.write_class)
             answer = ANSWER.decode(await self.submit(data))

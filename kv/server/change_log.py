@@ -1,14 +1,14 @@
 """A store's recent changes, which each server keeps for watchers, outside the replicated state.
 
 `ChangeLog` is a bounded history of writes, and `Watchers` holds the clients' long polls until a change matches one of
-their *topics* (keys or prefixes). A watcher's *position* is the number of the last write that it has seen, like a
+their keys or prefixes (`topics`). A watcher's *position* is the number of the last write that it has seen, like a
 revision in etcd. A restore begins a new *generation* of the store, in which old positions may be invalid.
 
 Suppose that a server has applied the writes up to number 100, and keeps the changes after number 40:
 
 - A watcher at 90 gets the matching changes from 91 to 100. If there are none, its call waits.
 - A watcher at 30 gets `Gone`, and has to start over.
-- A watcher at 120 may have come from a server that is further ahead. So this server first *confirms* that it is up to
+- A watcher at 120 may have come from a server that is further ahead. So this server first confirms that it is up to
   date, by catching up to a read index. If 120 is still too high, it is from another generation: `Gone` again.
 
 A call that has waited for `HOLD_MS` is answered with "no changes", but also only after a confirmation, so that a

@@ -1,4 +1,4 @@
-"""The *record* that a server keeps for each key: its value, version, lease and expiry.
+"""What a server keeps for each key: its value, version, lease and expiry.
 
 A short value is packed with those numbers into one `bytes` object. That takes 40 % less memory than an object with
 fields, the garbage collector ignores it, and a snapshot stores it unchanged. A long value is a `Rope`, an object that
@@ -18,7 +18,7 @@ Record: TypeAlias = bytes | Rope
 HEAD: Final = Struct("<QQQ")
 """Version, lease (0: none), log time of the expiry in ms (0: none)."""
 BODY_AT: Final = HEAD.size + 1
-"""Where a value's *body* begins in a packed record. An encoded value is one byte for its kind, and then its body."""
+"""Where a value begins in a packed record, after the byte for its kind."""
 LONG_BYTES: Final = 1024
 
 

@@ -2,15 +2,15 @@
 
 machine.py makes every change of a key through `Keyspace`. One counter numbers all writes, like the revision in etcd,
 and a key's version is the number of its last write. Each change is also reported to watches (change_log.py), to
-transactions that read at an earlier write number (a *point*, past.py), and to snapshots in progress.
+transactions that read at an earlier write number (past.py), and to snapshots in progress.
 
 The size is a formula over the keys and values, never a measurement, so that all members reject the same writes. A
 command that may grow the state adds up `growth_bytes` over its changes, and calls `require_capacity` before it changes
 anything. `write` itself rejects nothing: a claim or an expiry must pass a full store.
 
-An encoded value is one byte for its kind and then its *body*. Only the body counts towards the size, hence the
-`len(value) - 1` below. Keys from `INTERNAL` upwards belong to the store itself, such as queue items and settings.
-Watches and transactions do not see them.
+An encoded value begins with one byte for its kind. That byte does not count towards the size, hence the `len(value) -
+1` below. Keys from `INTERNAL` upwards belong to the store itself, such as queue items and settings. Watches and
+transactions do not see them.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ EXPIRY_OVERHEAD_BYTES: Final = 90
 """The memory that an expiry takes beyond the copy of the key in the index."""
 OVERDRAFT_BYTES_MIN: Final = 64 * 2**20
 OVERDRAFT_DIVISOR: Final = 10
-"""The *overdraft* is 64 MiB or a tenth of the quota, whichever is more. These numbers decide the results of commands in
-old logs, so they never change."""
+"""The quota may be overdrawn by 64 MiB or a tenth of the quota, whichever is more. These numbers decide the results of
+commands in old logs, so they never change."""
 
 STEP_WORK_MAX: Final = 10_000
 """The work of one step of `delete_prefix`, in the unit of `_work`."""

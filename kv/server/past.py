@@ -1,7 +1,7 @@
 """Keeps recently overwritten values, so that all reads of a transaction see the store at one moment (as in MVCC).
 
-The store numbers its writes, and *point* n is the state after write n. keyspace.py records here what each write has
-replaced, and `PastView` undoes the writes after a point.
+The store numbers its writes, and *read point* n is the state after write n. keyspace.py records here what each write
+has replaced, and `PastView` undoes the writes after a point.
 
 For example, write 12 changes "a" from 1 to 2, and write 15 deletes "a". A read at point 10 finds that write 12 is the
 key's first write after that point, and returns what write 12 has replaced: 1.

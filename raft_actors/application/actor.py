@@ -1,8 +1,8 @@
 """The Ray actor that hosts one member's state machine and serves clients' calls.
 
-This actor is the member's *server*, or server. Raft runs in a second actor on the same node, the *peer*.
-`Server` (server.py) makes the decisions. This file gives it the clocks, the event loop and the Unix socket
-to the peer, passes it the calls that arrive through Ray and sockets, and looks after the process's memory.
+This actor is the member's server. `Server` (server.py) makes the decisions. This file gives it the clocks, the event
+loop and the Unix socket to the peer, passes it the calls that arrive through Ray and sockets, and looks after the
+process's memory.
 
 Ray runs the constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
 """

@@ -1,8 +1,7 @@
 """`Applier` applies committed log entries to a state machine, and answers the clients that wait for them.
 
 The applier does no I/O and reads no clock. Its server (server.py) passes in clients' calls and the
-messages of the *peer*, the process that runs Raft. An *epoch* identifies one connection to that peer. An *attempt* is
-one try of a client to submit a batch of commands.
+messages of the peer. An *epoch* identifies one connection to that peer.
 
 The server names each waiting caller by a *ticket*. It calls `take_answers` after every call to the applier, even one
 that raised, and `expire` periodically. Every ticket gets exactly one answer, by its deadline at the latest.

@@ -1,8 +1,8 @@
 """Holds `flush` calls until the group's archive has reached their log index.
 
 The *archive* is the bucket to which the leader uploads its log, and a client calls `flush` to wait until its writes are
-there. The server (server.py) parks each such call here. The member's Raft *peer* does the uploading, and reports its
-progress to `update`.
+there. The server (server.py) parks each such call here. The member's peer does the uploading, and reports its progress
+to `update`.
 """
 
 from __future__ import annotations

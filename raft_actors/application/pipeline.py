@@ -1,11 +1,10 @@
 """Adaptive batching: decides how many proposed log entries a server keeps in flight.
 
-proposals.py asks `has_space` before it proposes an entry. A *round* is the time from proposing an entry to applying it.
-Each round costs the members milliseconds of CPU time, whatever its size. So if the CPU is the bottleneck, small batches
-should wait and share the next entry. If a slow network or disk is the bottleneck, rounds should overlap.
+proposals.py asks `has_space` before it proposes an entry. Each round, from proposing an entry to applying it, costs the
+members milliseconds of CPU time, whatever its size. So if the CPU is the bottleneck, small batches should wait and
+share the next entry. If a slow network or disk is the bottleneck, rounds should overlap.
 
-The recent rounds show which of the two it is (`RecentTimes`), and so decide the *depth*: how many entries may be in
-flight.
+The recent rounds show which of the two it is (`RecentTimes`), and so decide how many entries may be in flight.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Packs clients' writes into log entries, and tracks each write until it has an answer.
 
-An *attempt* is one try of a client to submit a batch of commands. A *proposal* is a log entry with several attempts,
-which the server hands to its *peer*, the process that runs Raft. A *ticket* names a waiting caller. applier.py drives
-this class and passes in the time.
+The server combines several clients' attempts to submit a batch, and proposes them to its peer as one log entry. A
+*ticket* names a waiting caller. applier.py drives this class and passes in the time.
 
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. It then ends in one of three
 ways:

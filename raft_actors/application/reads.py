@@ -1,8 +1,8 @@
 """The server's side of linearizable reads (dissertation §6.4).
 
-Before it answers a read, the server asks its *peer*, the process that runs Raft, for the *read index*: the log index
-that the state must have reached. `ReadRounds` lets concurrent reads share that request. `Reads` holds each query until
-its index is applied. `ReadLease` lets reads with `consistency="lease"` skip the request for half a second.
+Before it answers a read, the server asks its peer for the *read index*: the log index that the state must have reached.
+`ReadRounds` lets concurrent reads share that request. `Reads` holds each query until its index is applied. `ReadLease`
+lets reads with `consistency="lease"` skip the request for half a second.
 """
 
 from __future__ import annotations

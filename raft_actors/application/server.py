@@ -1,10 +1,9 @@
 """`Server`: everything that a member's server decides, without its clocks, sockets and event loop.
 
-The server, or *server*, hosts the member's state machine. Raft runs in a second process on the same node, the
-*peer*. The server *attaches* to the peer under a random *epoch* that identifies the connection. It then forwards
-clients' commands to the peer, and applies the committed entries that come back, by means of `Applier`
-(applier.py). It reaches its surroundings only through `ServerPorts` (ports.py), so the Ray actor (actor.py) and a
-simulation run the same class.
+The server holds the member's state machine. It attaches to its peer under a random *epoch* that identifies the
+connection. It then forwards clients' commands to the peer, and applies the committed entries that come back, by means
+of `Applier` (applier.py). It reaches its surroundings only through `ServerPorts` (ports.py), so the Ray actor
+(actor.py) and a simulation run the same class.
 
 A write passes through the methods below like this:
 

@@ -2,8 +2,8 @@
 
 A client numbers its batches (`sequence`), and says with `acked_below` which results it no longer needs. applier.py
 passes each committed entry through `Sessions`, which runs a new batch and answers a duplicate from the stored results.
-The *window* is the limit on those results. A session is *dropped* when it has been idle for too long, or when there are
-too many sessions. `dropped_to` is the highest log index at which a dropped session was used.
+A window limits how many results are kept. `Sessions` drops a session when it has been idle for too long, or when there
+are too many sessions. `dropped_to` is the highest log index at which a dropped session was used.
 
 The rules, and what goes wrong without each:
 

@@ -1,8 +1,7 @@
 """The limits of a member's server, the process that holds the state machine and serves clients.
 
 `SessionLimits` and `ApplicationSettings` affect the results of commands, so they are stored in the log's first record
-(the *genesis*) and are equal on all members. `HostLimits` only bounds the queues of one process. An *attempt* is one
-try of a client to submit a batch of commands, and a *proposal* is a log entry that holds several attempts.
+(the *genesis*) and are equal on all members. `HostLimits` only bounds the queues of one process.
 """
 
 from __future__ import annotations

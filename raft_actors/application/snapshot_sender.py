@@ -1,6 +1,6 @@
 """Gives a server's state to its Raft peer, which has the files, for a snapshot.
 
-The peer requests the state in *slices* (byte ranges with checksums), and numbers each snapshot as a *job*. A request
+The peer requests the state in *slices* (byte ranges with checksums), and gives each snapshot a job number. A request
 for offset 0 of a new job fixes the state, and replaces any earlier job. The peer then asks for the following offsets,
 and asks again if a slice is lost. `export` serves a backup in the same way, but returns each slice to its caller.
 

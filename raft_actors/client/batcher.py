@@ -1,8 +1,8 @@
 """The client's state machine: batches operations, finds the leader, retries, and manages the session.
 
-An *operation* is one command or query of a user. Operations travel in *batches*, and an *attempt* is one call that
-carries a batch. The *session* lets the group recognise a retried batch (operation.py). The batcher does no I/O: the
-sender thread (sender.py) passes in operations, answers and the time, and makes the calls that `next_calls` returns.
+A user's commands and queries travel in batches, and each attempt to send a batch is one call. The *session* lets the
+group recognise a retried batch (operation.py). The batcher does no I/O: the sender thread (sender.py) passes in
+operations, answers and the time, and makes the calls that `next_calls` returns.
 
 Sending. The batcher builds batches only while it knows the leader. Otherwise it sends a read to all members at once.
 The leader's answer identifies the leader, and contains the applied index that a session opens with. New operations stay
@@ -21,8 +21,8 @@ else to send, it sends an empty batch for this purpose: the barrier write.
 The sender thread's loop calls `begin` for new operations, `answered` for answers, `tick` for the time, then
 `next_calls`, and `take_ended` for the outcomes.
 
-A call is *open* until it is answered or fails. "Flow control" in docs/internals/design/client.md explains how many
-calls may be open, when the batcher stops waiting for one, and when it repeats one.
+"Flow control" in docs/internals/design/client.md explains how many calls may be unanswered, when the batcher stops
+waiting for one, and when it repeats one.
 """
 
 from __future__ import annotations
@@ -296,7 +296,7 @@ class Batcher:
     def open_fast_path(self, now_ms: int) -> FastPath | None:
         """Returns a fast path if the batcher is idle and the group answers quickly and reliably, and otherwise None.
 
-        After this returns a fast path, `recall` must be the next method that is called on the batcher.
+        After this returns a fast path, `revoke` must be the next method that is called on the batcher.
         """
         session, route = self._session, self._route
         if self._operations or session.unfinished_count or session.owes_barrier_write:
@@ -323,12 +323,12 @@ class Batcher:
             cluster_id=self.generations.latest,
         )
 
-    def recall(self, fast_path: FastPath) -> Operation | None:
+    def revoke(self, fast_path: FastPath) -> Operation | None:
         """Close the fast path. If a caller is using it, take over that caller's operation and return the operation.
 
         If the caller may already have sent its attempt, the batcher tracks the attempt as an open call.
         """
-        last = fast_path.recall()
+        last = fast_path.revoke()
         if fast_path.served_ms is not None and self._route.leader is not None:
             self._route.note_answer(self._route.leader, fast_path.served_ms)
         if fast_path.has_written:
@@ -341,7 +341,7 @@ class Batcher:
         operation = last.operation
         self.begin([operation])
         if not last.try_acquire():  # the caller may have sent the attempt
-            batch = self._new_batch(operation.kind, self._pending[operation.kind].cut(1))
+            batch = self._new_batch(operation.kind, self._pending[operation.kind].take_batch(1))
             call = self._call(operation.kind, last.member_id, batch, last.began_ms)
             call.is_direct, last.call_number = True, call.number
         return operation
@@ -478,7 +478,7 @@ class Batcher:
         wanted_count = min(max(expected_count, in_flight_count), GATHERED_MAX)
         if len(pending.waiting) < wanted_count:
             return None
-        while operations := pending.cut(capacity):
+        while operations := pending.take_batch(capacity):
             leaving = [operation for operation in operations if operation.try_acquire()]
             if len(leaving) < len(operations):  # the others' callers have cancelled them
                 acquired = set(leaving)
@@ -486,7 +486,7 @@ class Batcher:
             if leaving:
                 return self._new_batch(pending.kind, leaving)
         if pending.waiting and capacity > 0:  # they are behind large writes that were held back, and may pass those
-            pending.cut_again_ms = now_ms + 1
+            pending.take_again_ms = now_ms + 1
         return None
 
     def _new_batch(self, kind: OperationKind, operations: list[Operation]) -> PendingBatch:
@@ -536,9 +536,9 @@ class Batcher:
     def _number_attempt(self, batch: PendingBatch, now_ms: int) -> None:
         """Number the next attempt at a batch of commands. The first attempt also assigns the batch's sequence."""
         if batch.session is None:
-            cut = self._session.cut([operation.request for operation in batch.operations])
-            batch.session, batch.sequence, batch.acked_below = self._session, cut.sequence, cut.acked_below
-            batch.data = encode_batch(cut)
+            numbered = self._session.new_batch([operation.request for operation in batch.operations])
+            batch.session, batch.sequence, batch.acked_below = self._session, numbered.sequence, numbered.acked_below
+            batch.data = encode_batch(numbered)
         if batch.operations:  # a barrier write does not count as use of the session
             self._session_used_ms = now_ms
         batch.attempt_number += 1

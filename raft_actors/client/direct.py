@@ -1,16 +1,16 @@
 """The fast path: a blocking caller sends the first attempt from its own thread.
 
-Normally a background *sender thread* (sender.py) makes all calls, as directed by the *batcher* (batcher.py), which
-batches and retries them. The fast path saves the two thread switches. While the batcher is idle, it opens a `FastPath`,
-which allows one caller at a time to make a call. If that call does not succeed at once, the batcher takes the operation
-over and retries it. The batcher can close ("recall") the fast path at any moment.
+Normally the sender thread (sender.py) makes all calls, and batcher.py batches and retries them. The fast path saves the
+two thread switches. While the batcher is idle, it opens a `FastPath`, which allows one caller at a time to make a call.
+If that call does not succeed at once, the batcher takes the operation over and retries it. The batcher can close
+("revoke") the fast path at any moment.
 
 Ctrl-C may interrupt a caller at any line, so each change of state is a single compare-and-set. In this diagram, `s` is
 the session's next sequence number:
 
     Free(s) --take--> DirectAttempt(s) --give_back--> Free(s + 1) --take--> ...
        |                    |
-       +------recall--------+--> no further state
+       +------revoke--------+--> no further state
 
 The states form a chain, in which each state's successor can be set only once (`FastPathState.propose`). If a caller and
 the batcher race for the same state, the one that sets the successor wins. "Free" is a plain `FastPathState`, and a
@@ -50,7 +50,7 @@ class FastPathState:
         return self._successor.setdefault(None, successor)
 
 
-_RECALLED: Final = FastPathState(-1)
+_REVOKED: Final = FastPathState(-1)
 """The successor that ends a chain."""
 
 
@@ -74,7 +74,7 @@ class DirectAttempt(FastPathState):
     def try_acquire(self) -> bool:
         """Returns True for the first call only.
 
-        The caller acquires the attempt before it sends, and the batcher when it recalls the fast path. If the batcher
+        The caller acquires the attempt before it sends, and the batcher when it revokes the fast path. If the batcher
         is first, the caller sends nothing, and the batcher queues the operation ahead of later operations. If the
         caller is first, the batcher treats the attempt as sent.
         """
@@ -109,7 +109,7 @@ class FastPath:
         self._commands_until_ms = commands_until_ms
         self._state = FastPathState(sequence)
         """The current state, or its predecessor if a caller was interrupted between the two steps of `_advance`. Every
-        `take` then fails, because the predecessor already has a successor, and `recall` follows the chain."""
+        `take` then fails, because the predecessor already has a successor, and `revoke` follows the chain."""
 
     def take(self, operation: Operation) -> DirectAttempt | None:
         """Returns the attempt that the caller must now make; None if the operation has to go through the batcher."""
@@ -153,10 +153,10 @@ class FastPath:
         next_sequence = attempt.sequence + 1 if kind.is_command else attempt.sequence
         return attempt.ended if self._advance(attempt, FastPathState(next_sequence)) else None
 
-    def recall(self) -> FastPathState:
+    def revoke(self) -> FastPathState:
         """Closes the fast path, and returns its last state."""
         state = self._state
-        while (successor := state.propose(_RECALLED)) is not _RECALLED:
+        while (successor := state.propose(_REVOKED)) is not _REVOKED:
             state = successor
         return state
 

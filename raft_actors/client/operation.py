@@ -1,12 +1,12 @@
 """A client's data structures: operations, the batches that carry them, and the session.
 
-An *operation* is one command or query of a user. batcher.py packs operations into batches, and sends and retries them.
+batcher.py packs a user's commands and queries into batches, and sends and retries them.
 
 The session ensures that each batch is applied at most once (Raft §8, dissertation §6.3). Each batch has a sequence
 number, and two more fields. `opens` is an applied index, with which the batch may open the session. `acked_below` tells
-the group that the client has finished with all lower sequence numbers, so that the group can forget their results. The
-*window* is the limit on the commands whose results the group keeps. The group drops idle sessions, and remembers in
-`dropped_to` the highest log index at which a dropped session was used.
+the group that the client has finished with all lower sequence numbers, so that the group can forget their results. A
+window limits the commands whose results the group keeps. The group drops idle sessions, and remembers in `dropped_to`
+the highest log index at which a dropped session was used.
 
 application/sessions.py has the server's rules. These are the client's rules, with what would go wrong without each:
 
@@ -47,8 +47,8 @@ class ClientSession:
 
     For example, batches 4, 5 and 6 are unfinished, so `acked_below` is 4. Batch 5 is answered, and `acked_below` stays.
     Batch 4 is given up as unknown, and `acked_below` becomes 6. But a duplicate of batch 4 can still be applied until
-    the group learns an `acked_below` of at least 5, and batch 6 carries the old value. So the session *owes a barrier
-    write*, until a new batch is cut.
+    the group learns an `acked_below` of at least 5, and batch 6 carries the old value. So the session needs a barrier
+    write (batcher.py), unless a new batch is built first.
     """
 
     def __init__(self, client_id: ClientId, opens: int | None = None) -> None:
@@ -88,7 +88,7 @@ class ClientSession:
         assert not self._unfinished, "duplicates of one batch would open the session with two indexes"
         self.opens, self.is_open = None, False
 
-    def cut(self, commands: list[bytes]) -> Batch:
+    def new_batch(self, commands: list[bytes]) -> Batch:
         """Returns a batch of these commands with the next sequence number. It is unfinished until `end` is called."""
         assert self.opens is not None, "nothing may be sent before an applied index is known"
         sequence = self.next_sequence

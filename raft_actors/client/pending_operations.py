@@ -1,14 +1,14 @@
 """A client's send queue: the operations that wait to be sent, the batches that need a retry, and the calls in flight.
 
 For example, 100 puts arrive while a call is in flight. They wait here, until the client's batcher (batcher.py) calls
-`cut`, which takes them out as the next *batch*: the operations that travel in one call. The batcher keeps one such
-queue for writes, one for linearizable reads, and so on.
+`take_batch`, which takes them out as the next batch. The batcher keeps one such queue for writes, one for linearizable
+reads, and so on.
 
-A write's *class* says how full a disk may be before the write is rejected. A batch holds one class only, so that a
-delete is not rejected together with a put.
+`WriteClass` says how full a disk may be before a write is rejected. A batch holds one class only, so that a delete is
+not rejected together with a put.
 
 Writes of one key keep their order. The group applies a batch in order, but two batches in either order, because the
-first may be lost and sent again. So a write is *held back* while its key is in an unfinished batch, or belongs to an
+first may be lost and sent again. So a write is held back while its key is in an unfinished batch, or belongs to an
 earlier write that is held back. Writes of other keys pass it.
 """
 
@@ -81,7 +81,7 @@ class PendingOperations:
         )
         """The open calls to each server."""
         self.waiting: deque[Operation] = deque()
-        """Unsent operations, in order of arrival, without those that `cut` has held back."""
+        """Unsent operations, in order of arrival, without those that `take_batch` has held back."""
         self._held: list[Operation] = []
         """Writes that are held back. Empty unless a batch is unfinished."""
         self._held_keys = _Keys()
@@ -89,8 +89,8 @@ class PendingOperations:
         """The keys of the unfinished batches of writes. No key is in two of them."""
         self.again: list[PendingBatch] = []
         """Batches that need a retry."""
-        self.cut_again_ms = 0
-        """When to call `cut` again, after it has given no batch but has left operations unread."""
+        self.take_again_ms = 0
+        """When to call `take_batch` again, after it has given no batch but has left operations unread."""
         self._limits = limits
         self.expected_count = 0
         self.expected_until_ms = 0
@@ -109,7 +109,7 @@ class PendingOperations:
         """Yields the times at which another call may begin even if no answer arrives."""
         yield self.backoff.until_ms
         yield self.expected_until_ms
-        yield self.cut_again_ms
+        yield self.take_again_ms
         for slots in self.slots.values():
             if not slots.calls:
                 continue
@@ -162,7 +162,8 @@ class PendingOperations:
         return unsent
 
     def _release_held(self) -> None:
-        """Return all held writes to their positions in the queue. `cut` holds back again those that must still wait."""
+        """Return all held writes to their positions in the queue. `take_batch` holds back again those that must still
+        wait."""
         if self._held:
             self.waiting = deque(sorted([*self._held, *self.waiting], key=attrgetter("number")))
             self._held, self._held_keys = [], _Keys()
@@ -172,7 +173,7 @@ class PendingOperations:
         self._held.append(operation)
         self._held_keys.add((operation,))
 
-    def cut(self, count_max: int) -> list[Operation]:
+    def take_batch(self, count_max: int) -> list[Operation]:
         """Dequeue the next batch from among the first `count_max` operations that need not be held back. The list is
         empty if there are none, or if it has held back `batch_keys_max` keys before it found one.
 
@@ -187,7 +188,7 @@ class PendingOperations:
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
         count_left = min(count_max, self._limits.batch_count_max)
-        held_keys_left = self._limits.batch_keys_max  # or each cut would read all keys of a backlog of large writes
+        held_keys_left = self._limits.batch_keys_max  # or each call would read all keys of a backlog of large writes
         may_hold_back = bool(self._unfinished_keys)
         taken: list[Operation] = []
         skipped: list[Operation] = []

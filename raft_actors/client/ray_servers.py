@@ -1,7 +1,7 @@
 """Finds a group's servers by their Ray actor names, and calls them. The sender thread (sender.py) uses this module as
 its transport.
 
-A *server* is the actor with a member's state machine. A call takes the first of these routes that is available:
+A call takes the first of these routes that is available:
 
 1. The server's Unix socket, if the server is on this node (sockets/server_link.py).
 2. The node's *relay*, an actor that forwards the calls of many busy processes in bulk (relay/route.py).
@@ -11,8 +11,8 @@ The lookup thread (network/lookups.py) keeps the routes up to date, so that no c
 (`_look_up`). Between look-ups it asks each server, through Ray, for its socket's address, and maintains the connection
 to the relay (`_poll`).
 
-A *connection* in the code below is this process's connection to Ray, which changes with `ray.shutdown()` and
-`ray.init()`. An actor handle may be used only on the connection on which it was found.
+This process's connection to Ray changes with `ray.shutdown()` and `ray.init()`. An actor handle may be used only on the
+connection on which it was found.
 
 The sender thread and the threads that deliver answers never wait for a lock in this module. The thread that holds the
 lock may have to run a user's `__del__`, which may in turn wait for the sender thread.

@@ -7,11 +7,11 @@ assigned in one place.
 A calling thread encodes its operation and queues it. Only the sender thread touches the batcher, so Ctrl-C cannot
 corrupt the batcher's state.
 
-The *batcher* (batcher.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
-An operation normally passes through these steps:
+batcher.py decides what to batch, where to send it and when to retry; ray_servers.py makes the calls. An operation
+normally passes through these steps:
 
-1. The calling thread counts the operation against the limits of its `_Pool`, and appends it to the *inbox*, the queue
-   of all messages for the sender thread (`_enqueue`).
+1. The calling thread counts the operation against the limits of its `_Pool`, and appends it to the sender thread's
+   inbox (`_enqueue`).
 2. The sender thread wakes up, passes the inbox to the batcher, and begins the calls that the batcher returns (`_step`).
 3. The thread that receives an answer puts the answer into the inbox too (`_answered`).
 4. The sender thread passes the answer to the batcher, and completes the operation's future (`_deliver_ended`).
@@ -23,16 +23,18 @@ On the *fast path* (direct.py), a blocking caller makes the first attempt itself
    the normal way.
 3. The caller sends the attempt on a socket, and waits for the answer (`_exchange`). If there is no socket, the sender
    thread makes the call on the caller's behalf, without the batcher.
-4. Whenever the sender thread ends its sleep, it *recalls* the fast path: it closes the fast path, and the batcher takes
-   over the operation of a caller that is between steps 2 and 5 (`_recall`).
+4. Whenever the sender thread ends its sleep, it revokes the fast path, and the batcher takes over the operation of a
+   caller that is between steps 2 and 5 (`_revoke`).
 5. The attempt ends in one of these ways (`_attempt` in the caller, `_take_over` in the sender thread):
 
-   a. The answer is a success, and no recall came first. The caller frees the fast path and completes its own future.
+   a. The answer is a success, and no revocation came first. The caller frees the fast path and completes its own
+   future.
       The batcher never sees the operation. This is the usual ending.
    b. As in (a), but Ctrl-C interrupts the caller after it has freed the fast path. The sender thread completes the
       future.
-   c. A recall came before the caller began to send. The caller sends nothing, and the batcher sends the operation.
-   d. Anything else: a rejection, no answer in time, Ctrl-C, or a recall during the call. The caller puts the answer, if
+   c. A revocation came before the caller began to send. The caller sends nothing, and the batcher sends the operation.
+   d. Anything else: a rejection, no answer in time, Ctrl-C, or a revocation during the call. The caller puts the
+   answer, if
       any, into the inbox (`_HandedOver`), which ends the sender thread's sleep. The batcher treats the attempt as a
       call of its own, and completes or retries the operation. If no `_HandedOver` ever comes, that call times out.
 """
@@ -406,7 +408,7 @@ class GroupClient:
         operation = attempt.operation
         answer: bytes | NotSent | None = None
         try:
-            if attempt.try_acquire():  # else a recall came first: ending (c)
+            if attempt.try_acquire():  # else a revocation came first: ending (c)
                 answer = self._exchange(fast_path, attempt, timeout_s)
             if isinstance(answer, bytes) and (ended := fast_path.give_back(attempt, answer)) is not None:
                 operation.waiter.deliver(result := ended.results[operation])
@@ -498,7 +500,7 @@ class GroupClient:
                 self._begin_call(call)
                 self._wake_if_inbox_waits()
             else:
-                self._recall()
+                self._revoke()
                 self._step()
                 if not self.closed:
                     self._begin_sleep()
@@ -513,7 +515,7 @@ class GroupClient:
         return None
 
     def _stop(self, failure: BaseException | None) -> None:
-        self._recall()
+        self._revoke()
         self.closed = True
         # If the sender failed, operations may be left in three places: half delivered, between the inbox and the
         # batcher, or in the batcher. After an orderly close, all three are empty.
@@ -564,14 +566,14 @@ class GroupClient:
         self._sleep_until_ms = idle_until_ms if tick_ms is None else min(idle_until_ms, tick_ms)
         self._fast_path = self._batcher.open_fast_path(now_ms)
 
-    def _recall(self) -> None:
+    def _revoke(self) -> None:
         """Close the fast path, before the inbox is emptied.
 
         Suppose that a thread queues put A, and then makes the blocking put B. `begin_direct` keeps B off the fast path
         while A is in the inbox. If the fast path were still open once A has left the inbox, B could overtake A.
         """
         fast_path, self._fast_path = self._fast_path, None
-        if fast_path is not None and (operation := self._batcher.recall(fast_path)) is not None:
+        if fast_path is not None and (operation := self._batcher.revoke(fast_path)) is not None:
             self._count_over((operation,), -1)  # the operation uses capacity from now on
 
     def _begin_call(self, call: _Call) -> None:
@@ -579,10 +581,10 @@ class GroupClient:
             call.not_sent()
 
     def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
-        """Finish a fast-path attempt that its caller has handed over. The fast path was recalled before this.
+        """Finish a fast-path attempt that its caller has handed over. The fast path was revoked before this.
 
-        The recall has given the attempt a call number only in ending (d) of the module's docstring. In ending (c), the
-        batcher has queued the operation as unsent, and nothing is left to do here.
+        The revocation has given the attempt a call number only in ending (d) of the module's docstring. In ending (c),
+        the batcher has queued the operation as unsent, and nothing is left to do here.
         """
         if attempt.call_number is None:
             if attempt.ended is not None:  # ending (b)

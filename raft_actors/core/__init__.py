@@ -2,8 +2,8 @@
 Algorithm", cited as Raft §; Ongaro, "Consensus: Bridging Theory and Practice", cited as dissertation §).
 
 The core is a pure state machine, like etcd's Raft library: it uses no clock, random numbers, thread, file, socket or
-Ray. The peer is the code that drives it (raft_actors/peer/): the peer feeds in events, which carry the time, and
-performs the effects. A *peer* is one Raft node. Its *directory id* identifies its disk, and votes are counted by it.
+Ray. The peer (raft_actors/peer/) drives it: it feeds in events, which carry the time, and performs the effects. Votes
+are counted by the id of a member's data directory.
 
 The contract. `step.step(state, event)` is the entry point; no other code writes to a `State`. It never blocks, and
 raises only AssertionError for a broken invariant, after which the state must not be used. Read in this order:

@@ -1,8 +1,8 @@
 """The history of the group's membership, as one peer's log records it; and the arithmetic of majorities.
 
-A *configuration* is a log entry that lists the members. The configuration *in force* is the newest in the log,
-committed or not (dissertation §4.1). persistence.py updates the history as the log changes; elections and replication
-read it to find the voters. A voter is identified by the id of its data directory.
+Configuration entries list the members. The newest in the log is in force, committed or not (dissertation §4.1).
+persistence.py updates the history as the log changes; elections and replication read it to find the voters. A voter is
+identified by the id of its data directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The inputs of the Raft core: one frozen class per event, such as a received message, a timeout or a finished write.
 
-The peer (raft_actors/peer/) creates events and passes them to `step`, which answers with effects (effects.py). A
-member's *server*, or server, is the separate process that holds its state machine.
+The peer (raft_actors/peer/) creates events and passes them to `step`, which answers with effects (effects.py).
 
 `now_ms` is the peer's own monotonic clock, in milliseconds; only differences of it mean anything.
 """

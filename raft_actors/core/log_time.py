@@ -4,9 +4,8 @@ The leader stamps each entry with log time, in milliseconds, and the state machi
 expire the same things at the same entry. If the group is down for a minute, log time almost stands still: clients could
 not renew their leases in that minute, and must not lose them.
 
-This file has the rules by which a leader advances the clock and followers remember it. The *server* is the process that
-holds a member's state machine and receives the clients' calls. The rules prevent two failures: a lease that expires
-while its holder cannot renew it, and a dead holder's lease that never expires in an idle store.
+This file has the rules by which a leader advances the clock and followers remember it. The rules prevent two failures:
+a lease that expires while its holder cannot renew it, and a dead holder's lease that never expires in an idle store.
 
 - *Only the leader's clock advances log time.* The leader reads it at each heartbeat and each new entry. A follower
   counts nothing, so the time between its leader's last message and its own election is not counted.

@@ -1,7 +1,7 @@
 """Membership of the group, changed one member at a time (dissertation §4.1 to §4.3; Raft §6 in its simpler form).
 
 step.py calls this file to compute the next configuration, to decide whether the leader may append it, and to make a
-removed leader step down. A member's *slot* is its number in the group; its *directory* is the id of its disk.
+removed leader step down. A configuration gives each slot the id of a data directory (entries.py).
 
 The argument. A configuration entry is in force in each log that holds it, from its append on, until it is truncated
 (configuration.py). So members may disagree about it, and two leaders could be elected, or one elected that lacks what

@@ -1,7 +1,7 @@
 """A leader's view of one other member, and the appends in flight to it (Raft Fig. 2, nextIndex and matchIndex).
 
 The leader keeps one `Progress` per other member, as etcd does. replication.py reads it to decide what to send, and
-updates it on each reply. A *round* (`beat`) is the number of a heartbeat broadcast, which replies echo (reads.py).
+updates it on each reply. `beat` numbers the rounds of heartbeats, and replies echo it (reads.py).
 """
 
 from __future__ import annotations

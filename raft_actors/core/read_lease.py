@@ -1,8 +1,8 @@
 """Read leases: for half a second the leader may answer reads without asking a majority.
 
-The lease's *holder* is the leader's *server*, the process with the state machine (raft_actors/application/reads.py);
-its *peer* is the process that runs Raft. reads.py grants leases. This file tracks when they end, and which commits must
-wait until then. These are the only rules whose safety rests on clocks. The store's key leases are unrelated.
+The leader's server holds the lease (raft_actors/application/reads.py). reads.py grants leases. This file tracks when
+they end, and which commits must wait until then. These are the only rules whose safety rests on clocks. The store's key
+leases are unrelated.
 
 For example, the leader is cut off just after it has granted a lease. Its server still answers reads from its own state,
 for up to half a second. A new leader may be elected meanwhile, but commits nothing until the lease has surely ended.

@@ -1,7 +1,7 @@
 """Linearizable reads without a log entry: the read index of dissertation §6.4 (Ruaft's verify_authority).
 
-The leader queues a read, confirms with a *round* of heartbeats that it still leads, and emits `ReadConfirmed`. The
-state machine answers once it has applied the log up to that index. Read leases (read_lease.py) are granted here too.
+The leader queues a read, confirms with a round of heartbeats that it still leads, and emits `ReadConfirmed`. The state
+machine answers once it has applied the log up to that index. Read leases (read_lease.py) are granted here too.
 
 The argument. A read that arrives at leader L of term T must see every write acknowledged before it arrived.
 1. L's commit index covers them once it covers the log's end at L's election: all entries committed in earlier terms

@@ -4,9 +4,10 @@ With three voters, the leader and one follower commit each write, and the second
 This is known as thrifty replication. replication.py asks this file which members to skip. Only the moment of sending
 changes, so safety does not depend on it.
 
-A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *active* voters,
-which form a majority with it. The other voters that are caught up are on *standby*: they get the entries of the whole
-delay in one append at its end. The next entry picks again, so a stalled member holds up about one delay's writes.
+A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks enough voters for a
+majority with it, and these stay active. The other voters that are caught up are on *standby*: they get the entries of
+the whole delay in one append at its end. The next entry picks again, so a stalled member holds up about one delay's
+writes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The data classes that hold one peer's Raft state (Raft Fig. 2, "State").
 
-Every peer has a `State`; a leader also has a `Leading`. Only `step` and the rules that it calls change them. A
-*directory id* identifies a member's disk, and so the voter. The *server* is the process with this member's state
-machine. *Log time* is the replicated clock (log_time.py). A *round* (`beat`) numbers a heartbeat broadcast (reads.py).
+Every peer has a `State`; a leader also has a `Leading`. Only `step` and the rules that it calls change them. Voters are
+known by the ids of their data directories. `beat` numbers the rounds of heartbeats (reads.py), and log_time.py explains
+the replicated clock.
 """
 
 from __future__ import annotations
@@ -188,8 +188,8 @@ class State:
     last_heard_ms: int | None = None
     """When a leader of the present term was last heard; None when none was, or when it is known to be gone."""
     ended_starts: dict[DirectoryId, int] = field(default_factory=dict)
-    """Per directory, the newest process of a leader that was reported to have exited. A process is identified by its
-    *start counter*, which rises each time that the directory is opened."""
+    """Per directory, the newest process of a leader that was reported to have exited. A process is identified by the
+    number of times that the directory has been opened."""
     start_counts: dict[DirectoryId, int] = field(default_factory=dict)
     """Highest start counter seen of each listed directory; older incarnations are not listened to."""
     campaign: int = 0

@@ -1,6 +1,6 @@
 """The core's basic types: identities, terms and log positions, and the few settings that its rules need.
 
-A *group* is one Raft cluster. The peer is the code that drives the core and does its I/O (raft_actors/peer/).
+A *group* is one Raft cluster. The peer drives the core and does its I/O (raft_actors/peer/).
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""Limits the number of unanswered Ray calls to one actor. Each call holds a *slot* until it ends.
+"""Limits the number of unanswered Ray calls to one actor. Each call holds a slot until it ends.
 
 Raft peers (peer/replication/window.py) and clients (client/pending_operations.py) ask `is_free` before they send.
 
 Ray keeps a call to a stopped or unreachable process and runs it later; `ray.get(timeout=)` does not take it back. So
 the end of a call frees its slot, and its deadline does not: otherwise a process that is stopped for a minute collects a
 minute of messages, and runs them all when it wakes. But a lost call never ends. So when all calls are overdue, one more
-goes out now and then: a *probe*.
+goes out now and then to probe the actor.
 
-An actor that has answered a later call is not stopped. So a call that was *overtaken* in this way, and is unusually
-slow as well, is *presumed lost*: it frees its slot, and the caller repeats it. The call may still run and be answered,
-so it counts as open until it ends.
+An actor that has answered a later call is not stopped. So if the overtaken call is unusually slow as well, it is
+probably lost: it frees its slot, and the caller repeats it. The call may still run and be answered, so it counts as
+open until it ends.
 """
 
 from __future__ import annotations

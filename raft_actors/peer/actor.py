@@ -6,8 +6,8 @@ For example, a candidate calls `request_vote`:
 2. The engine calls the pure Raft core, in which `handle_request_vote` (core/election.py) decides.
 3. The engine holds the reply back until the vote is on disk. `request_vote` then returns the reply.
 
-The other methods serve the member's *server* (the actor with the state machine), the *keeper* (the actor that
-supervises the group) and operators. Some are named after those of Ruaft, the Rust library that this project re-creates.
+The other methods serve the member's server, the keeper and operators. Some are named after those of Ruaft, the Rust
+library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from raft_actors.system import boot_id
 
 
 class RayPeer(Peer):
-    """One Raft node as a Ray actor. It also has the methods of `Peer`."""
+    """One Raft peer as a Ray actor. It also has the methods of `Peer`."""
 
     # -- Raft's three calls --------------------------------------------------------------------------------------------
     # Each takes an encoded request in fragments, and returns the encoded reply, or None if there is no reply. The

@@ -2,7 +2,7 @@
 
 The engine passes each event to `core.step`, and hands the resulting effects to `Ports` (environment.py), which does the
 I/O. It adds what the core leaves out: timers, limits on open calls, snapshots, free disk space, and the delivery of
-committed entries to the *server*, the process with the state machine.
+committed entries to the server.
 
 For example, an AppendEntries arrives at `handle`. The core returns the effects `Persist` and `SendReply`. `_perform`
 queues the write, and puts the reply into the *outbox*, which holds each message until the write that it depends on is
@@ -389,7 +389,7 @@ class PeerEngine:
             needed_after = self.archive.needed_after(needed_after)
         if self.snapshots.should_release(needed_after):
             self.handle(events.ReleaseRequested(now_ms=now_ms))
-        if self.snapshots.take_need_to_remove_spare(needed_after, self.log_bytes, now_ms):
+        if self.snapshots.take_need_to_remove_older(needed_after, self.log_bytes, now_ms):
             self._compact_to_newest_snapshot()
 
     # -- free space ---------------------------------------------------------------------------------------------------

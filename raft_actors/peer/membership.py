@@ -1,8 +1,7 @@
 """Two duties of a leader: reporting the group's members with their lag, and inviting newly added members.
 
-`Membership` is the report, from which callers and the keeper (the supervising actor) plan changes. A *slot* is a
-member's number, and a *directory* is its data directory, which has a random id. An *invitation* carries the *genesis*,
-the log's first record, which holds the cluster id.
+`Membership` is the report, from which callers and the keeper (the supervising actor) plan changes. To invite a member,
+the leader sends it the *genesis*, the log's first record, which holds the cluster id.
 
 A newly added directory holds nothing, not even the cluster id; its peer is `uninitialised` and obeys no leader. The
 leader that added it may crash before inviting it, so *every* leader invites each listed member that does not answer.

@@ -1,6 +1,6 @@
-"""`Peer`: the lifecycle of one Raft node, from opening its data directory to failure or shutdown.
+"""`Peer`: the lifecycle of one Raft peer, from opening its data directory to failure or shutdown.
 
-actor.py exposes this class to Ray. A peer with an empty directory is *uninitialised* until it receives the *genesis*,
+actor.py exposes this class to Ray. A peer with an empty directory stays uninitialised until it receives the *genesis*,
 the log's first record, by `bootstrap` or `join`. A running peer passes its calls to a `Runtime`, which owns the daemon
 threads (runtime.py). The states are:
 
@@ -9,7 +9,7 @@ threads (runtime.py). The states are:
                            restarted by hand (a STOPPED file keeps it so)
         any  -> killed     `kill` was called
 
-The constructor only stores its arguments and starts the *bring-up* thread, which opens the directory. The constructor
+The constructor only stores its arguments and starts the thread "bring-up", which opens the directory. The constructor
 must not fail, because an actor whose constructor raises on a restart is dead permanently and its name is gone.
 
 A failed write ends the process, because only a fresh recovery can tell what is on the disk. Ray restarts the actor.

@@ -1,7 +1,7 @@
-"""A peer's part in keeping new code of a user's state machine from applying old commands again (*replaying* them).
+"""A peer's part in keeping new code of a user's state machine from replaying old commands.
 
 - At a start, the peer notes whether its log has commands after its snapshot, so that the start can warn.
-- At a shutdown, the peer *closes* its log, so that a snapshot can cover every command. The caller's side is
+- At a shutdown, the peer closes its log to new commands, so that a snapshot can cover them all. The caller's side is
   cluster/caller/final_snapshot.py.
 - If the class refuses an entry of another version, the peer saves what the class has computed so far, and then fails.
 """

@@ -1,8 +1,8 @@
-"""The messages between a member's two processes: the *peer* runs Raft, the *server* holds the state machine.
+"""The messages between a member's two processes: its peer and its server.
 
-Either process can crash alone. The server connects (*attaches*) with a random *epoch*, which identifies the
-connection. From then on it sends proposals and read requests, and the peer sends it committed entries, at most two
-calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
+Either process can crash alone. The server attaches with a random *epoch*, which identifies the connection. From then on
+it sends proposals and read requests, and the peer sends it committed entries, at most two calls at a time. Either side
+may retry a call: entries are numbered, so nothing is applied twice.
 
     the server sends    the peer sends
     Attach               ->  Attached, Restore or NotReady

@@ -1,8 +1,9 @@
 """Encodes a client's batch of commands, the log entry that holds many batches, and the outcome of applying a batch.
 
 A batch carries its client's id and a sequence number, by which application/sessions.py recognises a retry. The client
-builds (*cuts*) a batch once, and every retry sends the same bytes. So server, log and disk pass the batch on unchanged,
-and it is decoded only when its entry is applied. *Fragments* are the byte strings of one msgpack list (codec.py).
+builds a batch once, and every retry sends the same bytes. So server, log and disk pass the batch on unchanged, and it
+is decoded only when its entry is applied. Its commands are one msgpack list of byte strings (`join_fragments` in
+codec.py).
 
     batch:            version | client id | sequence | acked_below | opens | the commands, as fragments
     entry's payload:  length | checksum | batch | length | checksum | batch | ...
@@ -44,7 +45,7 @@ class Batch(NamedTuple):
     sequence: int
     """The batch's number in its session. Numbers rise, but batches may arrive in any order."""
     acked_below: int
-    """All sequences below this were answered, or given up as unknown, when the batch was cut."""
+    """All sequences below this were answered, or given up as unknown, when the batch was built."""
     opens: int | None
     """Allows this batch to open its session: a log index that was applied before the batch was first sent. None once an
     answer has shown the client that the session is open."""

@@ -1,8 +1,8 @@
 """The requests and answers between a client and a member's server, with their encodings.
 
-Each call carries one batch of commands, or some queries; both are opaque bytes here. An *attempt* is one try at sending
-a batch. An answer is about one attempt, and holds for all commands of the batch. An answer is *definite* if it says for
-certain whether the attempt took effect:
+Each call carries one batch of commands, or some queries; both are opaque bytes here. A client may need several attempts
+to send a batch. An answer is about one attempt, and holds for all commands of the batch. An answer is *definite* if it
+says for certain whether the attempt took effect:
 
 - `Done` is definite: the batch was applied.
 - `Retired` and `Unknown` are not definite: the batch may have been applied.
@@ -118,9 +118,9 @@ class Query:
     consistency: Consistency
     requests: list[bytes]
     flush_index: LogIndex | None = None
-    """None for an ordinary query. A number makes the query a *flush*, which is answered with empty results once the
-    group's archive holds every acknowledged write. The first attempt sends 0. A retry sends the index that `Uploading`
-    named, or else the retry would wait for later writes too."""
+    """None for an ordinary query. A number is for `flush`: the query is answered with empty results once the group's
+    archive holds every acknowledged write. The first attempt sends 0. A retry sends the index that `Uploading` named,
+    or else the retry would wait for later writes too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

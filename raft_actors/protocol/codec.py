@@ -1,11 +1,11 @@
 """Three encodings on top of msgpack, whose decoders check what they read. Unlike pickle, they run no foreign code.
 
-1. A *message* is a dataclass. `Codec` writes a version byte, and then the fields as a msgpack list. For example,
+1. `Codec` writes a dataclass as a version byte, and then the fields as a msgpack list. For example,
    `Gap(applied_index=7)` as the second kind of a union becomes the list `[1, 7]`.
-2. *Fragments* are the byte strings of one msgpack list, such as a batch's commands or their results. `join_fragments`
-   makes the list, and `split_fragments` reads it.
-3. A snapshot begins with a flat stream of *fields*: numbers, bytes and strings, without any list. `pack_fields` yields
-   the stream in chunks, and `FieldReader` reads it from chunks that may be cut anywhere.
+2. Byte strings, such as a batch's commands or their results, travel as one msgpack list. `join_fragments` makes the
+   list, and `split_fragments` reads it.
+3. A snapshot begins with a flat stream of numbers, bytes and strings, without any list. `pack_fields` yields the stream
+   in chunks, and `FieldReader` reads it from chunks that may be cut anywhere.
 
 Damaged or hostile bytes raise `Malformed`, and must not use much memory first. `require_whole` explains that danger.
 

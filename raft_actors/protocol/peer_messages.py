@@ -1,7 +1,7 @@
 """The binary encoding of the messages between Raft peers.
 
-An *envelope* is a Raft request or reply (core/messages.py) with its cluster, sender and addressee. `Hello`, `PeerEnded`
-and `Join` are one-way notices. Decoders do not trust their input, and raise only `CodecError`.
+An `Envelope` wraps a Raft request or reply (core/messages.py) with its cluster, sender and addressee. `Hello`,
+`PeerEnded` and `Join` are one-way notices. Decoders do not trust their input, and raise only `CodecError`.
 
 An encoded envelope is `_ENVELOPE`, then the fixed fields of its message (one `_..._FORM` for each kind), and then what
 has no fixed size: entries, a configuration, or a report of free space. In the forms, "head" is the magic, the version

@@ -1,16 +1,16 @@
 """Cuts a snapshot into *slices*, byte ranges with checksums, so that it can move between processes piece by piece.
 
-A slice travels *by reference* through Ray's object store, or *inline* in the call itself. The *server* is the
-process with a member's state machine, and the *peer* is the process that runs Raft and owns the files.
+A slice travels by reference through Ray's object store, or inline in the call itself. The server has the state, and the
+peer owns the files.
 
 Three transfers use the same slices: from a server to the peer that writes its snapshot, from that peer's file to
 a lagging peer, and from there to the server that restores it. The receiver requests one slice at a time, by
 offset. So it alone controls how much is in flight, retries when an answer is lost, and recognises a duplicate or late
 answer by its offset.
 
-`StateSlicer` is the server's end of the first transfer. It gathers the *fragments* of the state, the byte strings
-of any size that the state machine's `snapshot` yields, until they fill a slice. A receiver uses `SliceTransferMode` to
-choose between reference and inline, and `checked` to verify a slice.
+`StateSlicer` is the server's end of the first transfer. It gathers the byte strings of any size that the state
+machine's `snapshot` yields, until they fill a slice. A receiver uses `SliceTransferMode` to choose between reference
+and inline, and `checked` to verify a slice.
 """
 
 from __future__ import annotations

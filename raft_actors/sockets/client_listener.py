@@ -1,8 +1,8 @@
 """The server's side of the socket between it and the clients on its own node. A relay listens in the same way.
 
-The *server* is the actor with a member's state machine. It accepts the same calls on this Unix socket as through Ray,
-one frame per call, because a Ray call costs ten times the CPU time of a frame. `ClientListener` accepts connections,
-and a `ClientConnection` passes each frame to the method for its kind. server_link.py is the client's side.
+A server accepts the same calls on this Unix socket as through Ray, one frame per call, because a Ray call costs ten
+times the CPU time of a frame. `ClientListener` accepts connections, and a `ClientConnection` passes each frame to the
+method for its kind. server_link.py is the client's side.
 
 A server's socket has a random name, which a client learns only by a Ray call to the server. So a client cannot connect
 to an old process that Ray had already replaced when the client asked.

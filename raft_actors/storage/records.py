@@ -5,13 +5,13 @@ share one fsync, and a *synced mark* says that all before it was synced. IDENTIT
 A header's `group`, and "the group's name", mean the Raft group instead.
 
 Frame, little-endian: magic, version, type, length of the body, index, term (24 bytes), the body, CRC32 (4 bytes). The
-CRC covers all 24 bytes and the body, and starts from a *chain* value: the CRC of the record before in the same write
+CRC covers all 24 bytes and the body, and is chained: it starts from the CRC of the record before in the same write
 group. So a record that is changed, swapped, repeated or moved within its group does not verify.
 
-A group header and a synced mark start from a *seed* instead, the CRC of (directory id, segment number, offset in the
-file), and carry the previous record's chain value in their body. So each can be recognised on its own, even after
-broken bytes, but only at its own position: log bytes inside a stored value never pass for a mark. A segment header and
-IDENTITY start from 0, so they can be read without knowing their directory.
+A group header and a synced mark start instead from the CRC of (directory id, segment number, offset in the file), and
+carry the previous record's CRC in their body. So each can be recognised on its own, even after broken bytes, but only
+at its own position: log bytes inside a stored value never pass for a mark. A segment header and IDENTITY start from 0,
+so they can be read without knowing their directory.
 
     segment = segment header, then groups and synced marks in any order
     group   = group header, (genesis | hard state | entry | truncation | reset)+, group trailer
@@ -59,7 +59,7 @@ START_COUNT_MAX: Final = 2**63 - 1
 """Highest start counter that is read: the next start must have a number, too."""
 
 MAGIC: Final = b"\xd7R"
-"""The first bytes of every record. The numbers below are the types (*kinds*) of records."""
+"""The first bytes of every record. The numbers below are the kinds of records."""
 SEGMENT_HEADER: Final = 1
 GROUP_HEADER: Final = 2
 GROUP_TRAILER: Final = 3

@@ -1,16 +1,16 @@
 """`FileStorage`: the write-ahead log of one member, which implements `Storage` (interface.py) with files.
 
-The log is a chain of files, the *segments*. A *group* is the records that share one fsync. A *mark* is a record which
-says that all before it was synced. A *start* is one opening of the directory, after a clean exit or a crash. Each
-segment's header has a field `continues`, the position at which the valid data of the earlier files ends. Anything after
-that position is *void*: recovery ignores it. For example, after a crash during the write of group 3:
+The log is a chain of files, the *segments*. A *write group* is the records that share one fsync. A *synced mark* is a
+record which says that all before it was synced. Each segment's header has a field `continues`, the position at which
+the valid data of the earlier files ends. Recovery ignores anything after that position as void. For example, after a
+crash during the write of group 3:
 
     log-00000001.seg    header, mark, group 1, group 2, unreadable bytes
                                                ^ `continues` of the next segment
     log-00000002.seg    header, group 2 again, mark, new groups ...
 
-A group's header is a mark too. The header of group 3 is unreadable, so no mark follows group 2, and the start repeats
-group 2. Such a repeated group is the new segment's *opening*.
+A group's header is a mark too. The header of group 3 is unreadable, so no mark follows group 2, and the peer's next
+start opens its new segment with a copy of group 2.
 
 After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`), and no sync is retried.
 Only a write that finds the disk full is repeated, before its sync, with free space from the reserve (reserve.py).
@@ -32,15 +32,15 @@ A crash during a start is harmless:
 
 - In step 1, it leaves a file without a complete header or a mark. That file is not valid, and the earlier files are
   unchanged.
-- In step 2, the opening is incomplete, so the file is not valid. The group remains where `continues` points, as far as
-  it ever was durable. The header is complete, so the start counter does not repeat.
-- In step 3, the file is valid. No mark follows its opening, so the next start repeats that group again.
+- In step 2, the copied group is incomplete, so the file is not valid. The group remains where `continues` points, as
+  far as it ever was durable. The header is complete, so the start counter does not repeat.
+- In step 3, the file is valid. No mark follows the copied group, so the next start repeats that group again.
 
 In each case the next start does the same from the same state; no step destroys what an earlier step relied on. Void
 files are removed only after step 3, and a file that reappears is unreachable from the newest valid segment. So after
 SIGKILL, recovery, an answer and a power cut, the acknowledged data is in the new segment, synced.
 
-A file with an empty opening and no group adds nothing: its successor inherits its `continues`, so idle starts leave one
+A file without any group, copied or new, adds nothing: its successor inherits its `continues`, so idle starts leave one
 file behind, not many.
 
 **Compaction** removes the segments before one that begins at or below a durable snapshot's index, because a start can

@@ -1,7 +1,7 @@
-"""Which connection of its *server*, the process with the state machine, a peer serves.
+"""Which link to its server a peer uses.
 
-A server that restarts, or loses patience, connects again while the peer may still have the old connection, or
-*link*. Only one link is attached at a time, and news about an earlier link must not affect it.
+A server that restarts, or loses patience, connects again while the peer may still have the old link. Only one link is
+attached at a time, and news about an earlier link must not affect it.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
 """Delivers committed entries to the server in order (Ruaft's apply daemon), and tracks whether it is alive.
 
-The *server* is the process with the state machine, and can crash independently of the peer. It connects
-(*attaches*) with a random *epoch*; calls of earlier epochs are ignored. engine.py asks `next_call` what to send. At
-most two calls are in flight, so that one is in transit while the other is applied.
+The server can crash independently of the peer. It attaches with a random *epoch*; calls of earlier epochs are ignored.
+engine.py asks `next_call` what to send. At most two calls are in flight, so that one is in transit while the other is
+applied.
 
 The feed also measures whether the server keeps up, because leases must not expire while the leader's server
-cannot take their renewals (core/log_time.py). The feed notes the log's last index, say 100, as a *target*. When the
-server has applied entry 100, `served_ms` becomes the current time, and the log's new last index is the next
-target. So `served_ms` stands still during a long backlog, and while entries cannot be committed. An idle server
-gets empty calls (*probes*), so that its `served_ms` advances too.
+cannot take their renewals (core/log_time.py). The feed notes the log's last index, say 100. When the server has applied
+entry 100, `served_ms` becomes the current time, and the feed notes the log's new last index. So `served_ms` stands
+still during a long backlog, and while entries cannot be committed. An idle server is probed with empty calls, so that
+its `served_ms` advances too.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The Unix socket on which a Raft peer serves its *server*, the process with the member's state machine.
+"""The Unix socket on which a Raft peer listens for its server.
 
-The server connects (*attaches*), and sends proposals and read requests, which this file passes to runtime.py. The
-peer sends back committed entries.
+The server attaches, and sends proposals and read requests, which this file passes to runtime.py. The peer sends back
+committed entries.
 
-`ServerListener` accepts connections, and each `ServerConnection` has a *reader thread* for its frames.
+`ServerListener` accepts connections, and each `ServerConnection` has a thread that reads its frames.
 
 One thread writes at a time. Once the peer runs, that is the apply command daemon. Before that it is the reader thread,
 the only thread that knows the connection yet. So frames never interleave, and no lock is held during a write.

@@ -1,9 +1,8 @@
 """Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
-A *server* is the process with a member's state machine. Every server hashes each entry *and its results*
-into a running state hash. A *hash point* is that hash together with its log index. Members report their
-hash points to the leader. A hash point is *agreed* once a majority of the voters has reported it, and the leader then
-announces it to all members. For example, with the voters A, B and C at index 1,024:
+Every server hashes each entry *and its results* into a running state hash. A *hash point* is that hash together with
+its log index. Members report their hash points to the leader. Once a majority of the voters has agreed on one, the
+leader announces it to all members. For example, with the voters A, B and C at index 1,024:
 
     A reports x    nothing is known yet
     B reports y    the leader is *in doubt*: the reports differ, and none is agreed
@@ -13,9 +12,9 @@ Only a member that differs from an agreed hash point fails, because an early min
 rejects proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
 
 A copied state is no independent evidence. If C had restored B's snapshot, C would report y too, and one wrong member
-would outvote A. So each report names the member that *computed* the state, by the id of its data directory, and each
-such member counts once. A restored state is attributed to the member that computed it until the state matches a later
-agreed hash point. A hash point that all voters report is agreed regardless of its origin, since no voter is outvoted.
+would outvote A. So each report names the member that computed the state, by the id of its data directory, and each such
+member counts once. A restored state is attributed to the member that computed it until the state matches a later agreed
+hash point. A hash point that all voters report is agreed regardless of its origin, since no voter is outvoted.
 
 Members need no message and no write to choose the same indexes. A server makes a hash point every 1,024 entries
 and every 3 s of log time (application/applier.py). A member adds one at the index where its server has stayed for a

@@ -5,11 +5,11 @@ snapshot. The member takes two steps, each when its newest snapshot is `PAUSE_MS
 
     the files                                        the step
     the newest snapshot is twice the state's size    take a snapshot
-    the spare is three times the state's size        remove the spare
+    the older snapshot is 3 times the state's size   remove it
 
-The *spare* is the older snapshot, with the log between the two snapshots. It usually has one and a half times the
-state's size. Both rules add a margin, so that a small store keeps its spare. They depend only on the measured files and
-the reported state, and so hold after a restart too.
+The older snapshot counts together with the log between the two snapshots. They usually have one and a half times the
+state's size. Both rules add a margin, so that a small store keeps them. They depend only on the measured files and the
+reported state, and so hold after a restart too.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class ShrinkPolicy:
         """The latest measurement of the disk, unless a snapshot is newer."""
         self._margin_bytes = max(config.snapshot_log_bytes, SMALL_STATE_BYTES)
         self._paused_until_ms = now_ms + PAUSE_MS
-        self._has_removed_spare = False
+        self._has_removed_older = False
 
     def snapshot_stored(self, now_ms: int) -> None:
         self.usage = None
         self._paused_until_ms = now_ms + PAUSE_MS
-        self._has_removed_spare = False
+        self._has_removed_older = False
 
     @property
     def has_large_files(self) -> bool:
@@ -57,11 +57,11 @@ class ShrinkPolicy:
         has_shrunk = size_at_snapshot_bytes is None or 2 * size_bytes < size_at_snapshot_bytes
         return has_shrunk and self.usage.snapshot_bytes > 2 * size_bytes + self._margin_bytes // 8
 
-    def take_need_to_remove_spare(self, size_bytes: int | None, covered_log_bytes: int, now_ms: int) -> bool:
-        """Whether the spare is too large; true once for each snapshot. `covered_log_bytes`: the size of the log up to
-        the newest snapshot."""
-        if self.usage is None or size_bytes is None or now_ms < self._paused_until_ms or self._has_removed_spare:
+    def take_need_to_remove_older(self, size_bytes: int | None, covered_log_bytes: int, now_ms: int) -> bool:
+        """Whether the older snapshot is too large; true once for each snapshot. `covered_log_bytes`: the size of the
+        log up to the newest snapshot."""
+        if self.usage is None or size_bytes is None or now_ms < self._paused_until_ms or self._has_removed_older:
             return False
-        spare_bytes = self.usage.older_bytes + covered_log_bytes
-        self._has_removed_spare = spare_bytes > 3 * max(size_bytes, self.usage.snapshot_bytes) + self._margin_bytes
-        return self._has_removed_spare
+        older_bytes = self.usage.older_bytes + covered_log_bytes
+        self._has_removed_older = older_bytes > 3 * max(size_bytes, self.usage.snapshot_bytes) + self._margin_bytes
+        return self._has_removed_older

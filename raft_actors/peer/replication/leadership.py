@@ -1,7 +1,7 @@
 """Three helpers with which a peer's engine (engine.py) decides when leadership should change.
 
 `ElectionTimer` draws the random election timeouts. `LeaderHealth` tells a leader to step down if its disk hangs or its
-*server* (the process with the state machine) is absent. `Successor` picks a new leader if this one's disk is full.
+server is absent. `Successor` picks a new leader if this one's disk is full.
 
 The core ignores outdated timer ids, so a timer that fires while its restart is pending does no harm (Ruaft
 calls this its most difficult part).

@@ -1,7 +1,7 @@
 """Flow control between Raft peers: limits the unanswered Ray calls to each peer, and notices which are lost.
 
-The engine (engine.py) takes a *slot* in the `CallWindow` before each request; network/slots.py says why. If the target
-restarts, `Incarnations` notices that from its messages, and the calls to its old process are freed.
+The engine (engine.py) asks the `CallWindow` for a free slot before each request; network/slots.py says why. If the
+target restarts, `Incarnations` notices that from its messages, and the calls to its old process are freed.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class CallWindow:
     """All open calls of one peer."""
 
     def __init__(self, *, open_max: int, pending_max: int, deadline_ms: int) -> None:
-        """At most `open_max` calls hold a slot per target and kind. While all of them are overdue, an extra call (a
-        *probe*) is allowed now and then, up to `pending_max` in all. A call is overdue after `deadline_ms`."""
+        """At most `open_max` calls hold a slot per target and kind. While all of them are overdue, an extra call may
+        probe the peer now and then, up to `pending_max` in all. A call is overdue after `deadline_ms`."""
         assert open_max <= pending_max, f"{open_max} open calls are more than Ray takes, {pending_max}"
         self._deadline_ms = deadline_ms
         self._calls: dict[RpcId, _OpenCall] = {}

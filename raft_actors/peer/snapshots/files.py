@@ -1,7 +1,7 @@
 """Writes and reads a Raft peer's snapshot files one *slice* (a byte range with checksums) at a time.
 
-Each snapshot that is being written is a numbered *job*. The peer's engine issues *orders* for it (store a slice,
-finish, abandon), which the snapshot thread executes with `SnapshotFileWriter`. `SnapshotSliceReader` serves slices to
+Each snapshot that is being written has a job number. The peer's engine tells the snapshot daemon to store a slice, or
+to finish or abandon the file, and the daemon does so with `SnapshotFileWriter`. `SnapshotSliceReader` serves slices to
 lagging peers, and to the member's own state machine process when that restores.
 
 The file is authoritative. The object store holds only a copy of one slice, which may be lost at any time. The reader

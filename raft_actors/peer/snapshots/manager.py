@@ -5,9 +5,9 @@ when the log's size, a full disk or an emptied store calls for a snapshot. core/
 snapshot means for Raft.
 
 Every member takes a snapshot of its own server when its log has grown enough, and fetches a snapshot when a leader
-offers it (Raft §7). Either is a *job*, and both proceed alike: request the *slices* (byte ranges of the state) in
-order, write each to a temporary file, give the complete file its final name, and tell the core. The storage writes one
-file at a time, so there is one job at a time. A job ends in `filed`, when the snapshot daemon reports on its file:
+offers it (Raft §7). Both jobs proceed alike: request the *slices* (byte ranges of the state) in order, write each to a
+temporary file, give the complete file its final name, and tell the core. The storage writes one file at a time, so
+there is one job at a time. A job ends in `filed`, when the snapshot daemon reports on its file:
 
     NAMED                       success: the core gets the snapshot, and the callers that it satisfies get `Saved`
     ENDED, job abandoned        the job failed earlier (`_give_up`), yielded to an offer, or was no longer needed
@@ -30,8 +30,8 @@ Why this is safe, and always makes progress:
   log, there is no next one to take, and the log is compacted up to the newest.
 - A member that is low on disk space frees some. It takes a snapshot when its state has shrunk or its log has used a
   part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to fit.
-- A snapshot whose file cannot be read is *renewed*: the member takes another one, and reads that back. The new snapshot
-  needs a higher index, so an idle leader appends an empty entry (`needs_entry`).
+- If a snapshot's file cannot be read, the member takes a new snapshot, and reads that back. The new snapshot needs a
+  higher index, so an idle leader appends an empty entry (`needs_entry`).
 """
 
 from __future__ import annotations
@@ -399,14 +399,14 @@ class SnapshotManager:
     def needs_state_size(self) -> bool:
         return self._shrinking is not None and self._shrinking.has_large_files
 
-    def take_need_to_remove_spare(self, needed_after: LogIndex, log_bytes: int, now_ms: int) -> bool:
+    def take_need_to_remove_older(self, needed_after: LogIndex, log_bytes: int, now_ms: int) -> bool:
         """Whether to compact up to the newest snapshot, because the older files are far larger than the state. The
         server and the upload need the entries after `needed_after`. The caller must act on the answer."""
-        is_spare_needed = needed_after < self._stored_index or self._renew_after is not None
-        if self._shrinking is None or is_spare_needed or self._job is not None:
+        is_older_needed = needed_after < self._stored_index or self._renew_after is not None
+        if self._shrinking is None or is_older_needed or self._job is not None:
             return False
         covered_bytes = log_bytes - self.bytes_since_snapshot(log_bytes)
-        return self._shrinking.take_need_to_remove_spare(self.space.size_bytes, covered_bytes, now_ms)
+        return self._shrinking.take_need_to_remove_older(self.space.size_bytes, covered_bytes, now_ms)
 
     def bytes_since_snapshot(self, log_bytes: int) -> int:
         return self._log_size.bytes_since_snapshot(log_bytes)

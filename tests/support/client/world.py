@@ -1,6 +1,6 @@
 """A fake Raft group for tests of the client, without network, disk or real time.
 
-`FakeGroup` has real application appliers, which share one log that commits at once. `Rig` drives a `Batcher` against
+`FakeGroup` has real appliers, which share one log that commits at once. `Rig` drives a `Batcher` against
 the group with a manual clock. `FakeServers` connects a real, threaded client to the group.
 """
 
@@ -144,8 +144,8 @@ class Rig:
     def submit(self, command: bytes = b"x", timeout_ms: int = 5_000, keys: Collection[str] = ()) -> int:
         return self._begin(OperationKind.COMMAND, command, timeout_ms, keys)
 
-    def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool, keys: Collection[str] = ()) -> int:
-        """Submits on the fast path. With `is_recalled`, the batcher takes the attempt over before it is answered."""
+    def submit_directly(self, command: bytes, timeout_ms: int, *, is_revoked: bool, keys: Collection[str] = ()) -> int:
+        """Submits on the fast path. With `is_revoked`, the batcher takes the attempt over before it is answered."""
         self._numbers += 1
         operation = Operation(OperationKind.COMMAND, command, timeout_ms, self.now_ms + timeout_ms, self._numbers)
         operation.keys = keys
@@ -156,15 +156,15 @@ class Rig:
         attempt.try_acquire()
         self.direct_count += 1
         data = fast_path.encode(attempt, min(timeout_ms, self.limits.call_ms))
-        answer = None if is_recalled else self.group.submit(attempt.member_id, data)
+        answer = None if is_revoked else self.group.submit(attempt.member_id, data)
         ended = answer and fast_path.give_back(attempt, answer)
-        self.batcher.recall(fast_path)
+        self.batcher.revoke(fast_path)
         if ended:
             self.outcomes[self._numbers] = ended.results[operation], ended.report
             return self._numbers
         call = self.batcher._calls[attempt.call_number or 0]
         assert call.data == data, "the batcher takes over another call than the caller has made"
-        if is_recalled:
+        if is_revoked:
             self.carry(call, self.effect(call))
         else:
             self.batcher.answered(call.number, answer, self.now_ms)

@@ -21,7 +21,7 @@ from raft_actors.storage.wal import FileStorage
 
 MEMBERS = (Member(member_id=MemberId(0), directory_id=DirectoryId(b"A" * 16), voter=True),)
 HOST_PART = [STATE_FORMAT, 5, 1, bytes(16), bytes(16), 0, bytes(16), -1, 0]
-"""The application applier's header in a snapshot: applied up to entry 5, without sessions."""
+"""The applier's header in a snapshot: applied up to entry 5, without sessions."""
 LIMITS = Limits(value_bytes_max=2048)
 SESSIONS = SessionLimits(sessions_max=7)
 STATE = b"".join(pack_fields([STATE_FORMAT, 5, 1]))

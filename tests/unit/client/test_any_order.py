@@ -60,7 +60,7 @@ class Scenario:
         command = b"%d" % len(self.asked)
         self.keys[command] = keys = self.rng.sample("abcd", self.rng.choice((0, 1, 1, 2)))
         if blocks:
-            number = rig.submit_directly(command, timeout_ms, is_recalled=self.rng.random() < 0.4, keys=keys)
+            number = rig.submit_directly(command, timeout_ms, is_revoked=self.rng.random() < 0.4, keys=keys)
         else:
             number = rig.submit(command, timeout_ms, keys)
         self.asked.append((command, rig, number))

@@ -143,13 +143,13 @@ class TestALoneCaller:
         with kv.Client("test", timeout_s=LONG_S, make_client=lambda: client) as store:
 
             def needs_no_batcher() -> bool:
-                with mock.patch.object(client._batcher, "recall", wraps=client._batcher.recall) as recall:
+                with mock.patch.object(client._batcher, "revoke", wraps=client._batcher.revoke) as revoke:
                     fast_path = client._fast_path
                     store.put("a", store.get("a"))
                     with store.lock("lock"):
                         store.queue("jobs").put(1)
                     store.queue("jobs").get()
-                return fast_path is not None and not recall.called
+                return fast_path is not None and not revoke.called
 
             wait_for(needs_no_batcher)
 
@@ -296,13 +296,13 @@ class TestNoFastPath:
         rig = Rig()
         rig.read()
         rig.pass_time(1_000)
-        rig.submit_directly(b"x", 5_000, is_recalled=False)
+        rig.submit_directly(b"x", 5_000, is_revoked=False)
         assert rig.direct_count == 0
 
     def test_for_commands_after_the_session_may_have_expired(self) -> None:
         rig = Rig().connected()
         rig.pass_time(rig.limits.session_idle_ms)
-        rig.submit_directly(b"x", 5_000, is_recalled=False)
+        rig.submit_directly(b"x", 5_000, is_revoked=False)
         assert rig.direct_count == 0
 
     def test_while_callers_that_were_answered_together_are_expected_back(self) -> None:

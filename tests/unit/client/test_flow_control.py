@@ -178,7 +178,7 @@ class TestQuickRepeats:
 
     def test_a_blocking_caller_leaves_the_fast_path_after_a_loss_and_returns_to_it(self) -> None:
         rig = answer_after(Rig().connected())
-        rig.submit_directly(b"lost", 5_000, is_recalled=True)
+        rig.submit_directly(b"lost", 5_000, is_revoked=True)
         rig.held.clear()
         rig.effect = lambda _: "deliver"
         rig.pass_time(rig.limits.attempt_ms)

@@ -253,7 +253,7 @@ class TestAFlushAndARestore:
         if write == "direct":
             rig.deliver_held()
             rig.pass_time(1_000)
-            rig.submit_directly(b"lost", 5_000, is_recalled=False)
+            rig.submit_directly(b"lost", 5_000, is_revoked=False)
             assert rig.direct_count == 1
         else:
             rig.submit(b"lost")

@@ -1,4 +1,4 @@
-"""`PendingOperations`, the client's queue: which waiting operations `cut()` puts in one batch, and the order of
+"""`PendingOperations`, the client's queue: which waiting operations `take_batch()` puts in one batch, and the order of
 retries.
 """
 
@@ -23,7 +23,7 @@ def test_operations_with_distant_deadlines_stay_queued_in_order() -> None:
     queue = new_queue()
     short, long, second, last = operation(1_000), operation(60_000), operation(1_500), operation(61_000)
     queue.waiting.extend((short, long, second, last))
-    assert queue.cut(9) == [short, second]
+    assert queue.take_batch(9) == [short, second]
     assert list(queue.waiting) == [long, last]
 
 
@@ -31,7 +31,7 @@ def test_all_deadlines_in_a_batch_are_pairwise_close() -> None:
     queue = new_queue()
     middle, early, late = operation(5_000), operation(4_100), operation(5_900)
     queue.waiting.extend((middle, early, late))
-    assert queue.cut(9) == [middle, early]
+    assert queue.take_batch(9) == [middle, early]
 
 
 def test_batches_are_retried_in_their_original_order() -> None:
@@ -47,7 +47,7 @@ def test_cut_examines_no_more_operations_than_fit_in_a_batch() -> None:
     queue = new_queue(ClientLimits(batch_count_max=2))
     far = [operation(1_000 * seconds) for seconds in (100, 200, 300, 400, 100)]
     queue.waiting.extend(far)
-    assert queue.cut(2) == far[:1]
+    assert queue.take_batch(2) == far[:1]
     assert list(queue.waiting) == far[1:]
 
 
@@ -57,7 +57,7 @@ def test_a_batch_has_one_write_class_and_writes_to_a_key_keep_their_order() -> N
     delete_a.is_exempt = delete_b.is_exempt = ack.is_exempt = True
     delete_a.keys, put_b.keys, delete_b.keys, put_c.keys = ("a",), ("b",), ("b",), ("c",)
     queue.waiting.extend(operations)
-    assert [queue.cut(9) for _ in range(3)] == [[delete_a, ack], [put_b, put_c], [delete_b]]
+    assert [queue.take_batch(9) for _ in range(3)] == [[delete_a, ack], [put_b, put_c], [delete_b]]
 
 
 def queue_of(*keys: str) -> tuple[PendingOperations, list[Operation]]:
@@ -70,7 +70,7 @@ def queue_of(*keys: str) -> tuple[PendingOperations, list[Operation]]:
 
 
 def sent(queue: PendingOperations, count: int = 9) -> PendingBatch:
-    batch = PendingBatch(0, OperationKind.COMMAND, queue.cut(count), 0)
+    batch = PendingBatch(0, OperationKind.COMMAND, queue.take_batch(count), 0)
     queue.track(batch)
     return batch
 
@@ -78,7 +78,7 @@ def sent(queue: PendingOperations, count: int = 9) -> PendingBatch:
 def test_a_write_does_not_overtake_one_that_is_skipped_for_its_deadline() -> None:
     queue, (other, early, late) = queue_of("x", "a", "a")
     early.timeout_ms = early.deadline_ms = 60_000
-    assert [queue.cut(9) for _ in range(3)] == [[other], [early], [late]]
+    assert [queue.take_batch(9) for _ in range(3)] == [[other], [early], [late]]
 
 
 def test_held_writes_hold_back_their_other_keys_and_then_share_a_batch() -> None:
@@ -87,21 +87,21 @@ def test_held_writes_hold_back_their_other_keys_and_then_share_a_batch() -> None
     second = sent(queue)
     assert second.operations == [other]
     queue.forget(second)
-    assert queue.cut(9) == []
+    assert queue.take_batch(9) == []
     queue.forget(first)
-    assert queue.cut(9) == [both, only_b, only_a]
+    assert queue.take_batch(9) == [both, only_b, only_a]
 
 
 def test_removing_a_held_write_releases_those_that_waited_only_for_it() -> None:
     queue, (_, both, only_b, _) = queue_of("a", "ab", "b", "a")
     sent(queue, 1)
-    assert queue.cut(9) == []
+    assert queue.take_batch(9) == []
     queue.remove(both)
-    assert queue.cut(9) == [only_b]
+    assert queue.take_batch(9) == [only_b]
 
 
 def test_a_skipped_write_is_not_held_back_by_a_later_one() -> None:
     queue, (_, put, delete_b, _) = queue_of("a", "x", "b", "ab")
     delete_b.is_exempt = True
     sent(queue, 1)
-    assert [queue.cut(9) for _ in range(3)] == [[put], [delete_b], []]
+    assert [queue.take_batch(9) for _ in range(3)] == [[put], [delete_b], []]

@@ -1,7 +1,8 @@
 """`ClientSession` numbers a client's batches, so that the group applies each once (see application/sessions.py).
 
-`cut()` makes the next batch. Its `opens` is the log index with which the session opens, and its `acked_below` says that
-no lower sequence number will be retried. A *barrier write* is an empty batch that only delivers `acked_below`.
+`new_batch()` makes the next batch. Its `opens` is the log index with which the session opens, and its `acked_below`
+says that no lower sequence number will be retried. A *barrier write* is an empty batch that only delivers
+`acked_below`.
 """
 
 from __future__ import annotations
@@ -19,44 +20,44 @@ def new_session() -> ClientSession:
 class TestOpens:
     def test_opens_is_sent_with_every_batch_until_the_first_answer(self) -> None:
         session = new_session()
-        assert [session.cut([b""]).opens for _ in range(2)] == [7, 7]
+        assert [session.new_batch([b""]).opens for _ in range(2)] == [7, 7]
         session.answered()
-        assert session.cut([b""]).opens is None
+        assert session.new_batch([b""]).opens is None
 
     def test_opens_is_the_first_index_learned(self) -> None:
         session = ClientSession(client("c"))
         session.learn(3)
         session.learn(9)
-        assert session.cut([b""]).opens == 3
+        assert session.new_batch([b""]).opens == 3
 
     def test_opens_can_be_reset_only_while_no_batch_is_unfinished(self) -> None:
         session = new_session()
-        session.end(session.cut([b""]).sequence)
+        session.end(session.new_batch([b""]).sequence)
         session.answered()
         session.reset()
         session.learn(9)
-        batch = session.cut([b""])
+        batch = session.new_batch([b""])
         assert (batch.opens, batch.acked_below) == (9, batch.sequence)
         with pytest.raises(AssertionError, match="with two indexes"):
             session.reset()
 
     def test_no_batch_can_be_cut_before_an_index_is_learned(self) -> None:
         with pytest.raises(AssertionError, match="before an applied index is known"):
-            ClientSession(client("c")).cut([b""])
+            ClientSession(client("c")).new_batch([b""])
 
 
 class TestAckedBelow:
     def test_acked_below_stays_at_the_oldest_unfinished_batch(self) -> None:
         session = new_session()
-        first, second, _ = (session.cut([b""]).sequence for _ in range(3))
+        first, second, _ = (session.new_batch([b""]).sequence for _ in range(3))
         session.end(second)
-        assert session.cut([b""]).acked_below == first
+        assert session.new_batch([b""]).acked_below == first
         session.end(first)
-        assert session.cut([b""]).acked_below == second + 1
+        assert session.new_batch([b""]).acked_below == second + 1
 
     def test_commands_are_unacknowledged_until_all_earlier_batches_finish(self) -> None:
         session = new_session()
-        first, second = session.cut([b""] * 5).sequence, session.cut([b""] * 3).sequence
+        first, second = session.new_batch([b""] * 5).sequence, session.new_batch([b""] * 3).sequence
         session.end(second)
         assert session.unacknowledged_count == 8, (
             "the results of the second are kept as long as the first is unfinished"
@@ -68,14 +69,14 @@ class TestAckedBelow:
 class TestBarrierWrite:
     def test_a_barrier_is_owed_for_an_abandoned_batch_that_may_still_apply(self) -> None:
         session = new_session()
-        session.end(session.cut([b""]).sequence)
+        session.end(session.new_batch([b""]).sequence)
         assert not session.owes_barrier_write
-        session.end(session.cut([b""]).sequence, needs_barrier_write=True)
+        session.end(session.new_batch([b""]).sequence, needs_barrier_write=True)
         assert session.owes_barrier_write
 
     def test_the_barrier_waits_for_older_unfinished_batches(self) -> None:
         session = new_session()
-        first, second = session.cut([b""]).sequence, session.cut([b""]).sequence
+        first, second = session.new_batch([b""]).sequence, session.new_batch([b""]).sequence
         session.end(second, needs_barrier_write=True)
         assert not session.owes_barrier_write, "`acked_below` cannot pass it yet"
         session.end(first)
@@ -83,8 +84,8 @@ class TestBarrierWrite:
 
     def test_a_later_batch_replaces_the_barrier_once_the_group_confirms_it(self) -> None:
         session = new_session()
-        session.end(session.cut([b""]).sequence, needs_barrier_write=True)
-        later = session.cut([b""])
+        session.end(session.new_batch([b""]).sequence, needs_barrier_write=True)
+        later = session.new_batch([b""])
         assert not session.owes_barrier_write
         session.end(later.sequence)
         assert session.owes_barrier_write, "it ended, but the group may not have heard of it"
@@ -93,13 +94,13 @@ class TestBarrierWrite:
 
     def test_a_barrier_is_owed_when_the_group_keeps_too_many_results(self) -> None:
         session = new_session()
-        session.end(session.cut([b""]).sequence)
+        session.end(session.new_batch([b""]).sequence)
         session.acknowledge()
         assert session.owes_barrier_write
 
     def test_a_barrier_that_frees_results_does_not_wait_for_a_later_barrier(self) -> None:
         session = new_session()
-        done, rejected, given_up = (session.cut([b""]).sequence for _ in range(3))
+        done, rejected, given_up = (session.new_batch([b""]).sequence for _ in range(3))
         session.end(given_up, needs_barrier_write=True)
         session.end(done)
         session.acknowledge()

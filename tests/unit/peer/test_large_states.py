@@ -173,12 +173,12 @@ def test_only_a_store_replaces_files_that_are_far_larger_than_its_state(
     assert after_a_pause(users) == (0, [])
 
 
-def test_a_large_spare_stays_while_the_upload_or_a_damaged_snapshot_needs_it() -> None:
+def test_a_large_older_snapshot_stays_while_the_upload_or_a_damaged_snapshot_needs_it() -> None:
     bench = emptied(snapshot_bytes=MIB, older_bytes=300 * MIB)
     snapshots, later_ms = bench.engine.snapshots, bench.at_ms + PAUSE_MS
-    assert not snapshots.take_need_to_remove_spare(LogIndex(7), 0, later_ms)
+    assert not snapshots.take_need_to_remove_older(LogIndex(7), 0, later_ms)
     snapshots.unreadable(LogIndex(8), "a bad sector")
-    assert not snapshots.take_need_to_remove_spare(LogIndex(8), 0, later_ms)
+    assert not snapshots.take_need_to_remove_older(LogIndex(8), 0, later_ms)
 
 
 def test_a_snapshot_that_sessions_make_large_is_not_taken_again_and_again() -> None:
@@ -186,4 +186,4 @@ def test_a_snapshot_that_sessions_make_large_is_not_taken_again_and_again() -> N
     policy.usage = emptied(snapshot_bytes=300 * MIB, older_bytes=300 * MIB).engine.capacity.usage
     assert policy.needs_snapshot(MIB, None, PAUSE_MS)
     assert not policy.needs_snapshot(MIB, MIB, PAUSE_MS)
-    assert not policy.take_need_to_remove_spare(MIB, 32 * MIB, PAUSE_MS)
+    assert not policy.take_need_to_remove_older(MIB, 32 * MIB, PAUSE_MS)
