@@ -2,8 +2,8 @@
 
 Normally the sender thread (sender.py) makes all calls, and batcher.py batches and retries them. The fast path saves the
 two thread switches. While the batcher is idle, it opens a `FastPath`, which allows one caller at a time to make a call.
-If that call does not succeed at once, the batcher takes the operation over and retries it. The batcher can close
-("revoke") the fast path at any moment.
+If that call does not succeed at once, the batcher takes the operation over and retries it. The batcher can revoke
+the fast path at any moment.
 
 Ctrl-C may interrupt a caller at any line, so each change of state is a single compare-and-set. In this diagram, `s` is
 the session's next sequence number:
