@@ -288,8 +288,10 @@ class TestStopping:
         with ThreadPoolExecutor(1) as pool:
             stopping = pool.submit(voter.runtime.stop, LONG_S)
             wait_for(lambda: "snapshot" not in {thread.name for thread in threading.enumerate()})
+            asked_early = [writer.name for writer in voter.runtime.writers if writer._stop.is_set()]
             voter.may_continue.set()
             assert stopping.result(LONG_S) == []
+        assert asked_early == ["snapshot"], "the disk must outlive the engine"
         assert (voter.has_written, later) == (True, [])
 
     def test_a_hung_job_is_reported_and_writes_nothing_after_the_stop(self) -> None:
