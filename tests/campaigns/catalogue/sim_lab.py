@@ -71,7 +71,7 @@ def options_of(size: int, config: RaftConfig, rng: random.Random) -> Options:
         segment_bytes_max=config.segment_bytes,
         config=config,
         sessions=SessionLimits(),
-        host=HostLimits(),
+        applier=HostLimits(),
         client=ClientLimits(),
         keys=1,
         operation_gap_us=(0, 0),

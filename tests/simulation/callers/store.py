@@ -37,7 +37,7 @@ class ModelledMachine(KVMachine):
             for command, result in zip(batch, results, strict=True):
                 self._store.model.judge(command, result)
             self._store.model.compare(self.query)
-        except Disagreement as disagreement:  # the host would take it for a fault of the machine
+        except Disagreement as disagreement:  # the applier would take it for a fault of the machine
             self._store.fail(disagreement)
         return results
 

@@ -297,12 +297,12 @@ class TestFindingTheLeader:
         assert "that a majority of the members is running" in str(rig.result(number))
 
     @pytest.mark.parametrize("followers", ["deliver", "hold"])
-    @pytest.mark.parametrize("is_direct", [False, True], ids=["through the engine", "on the fast path"])
+    @pytest.mark.parametrize("is_direct", [False, True], ids=["through the batcher", "on the fast path"])
     def test_a_silent_leader_that_has_answered_lately_may_be_overloaded(self, followers: Any, is_direct: bool) -> None:
         rig = Rig().connected()
         if is_direct:
             rig.pass_time(60_000)
-            rig.submit_directly(b"x", 5_000, is_recalled=False)
+            rig.submit_directly(b"x", 5_000, is_revoked=False)
             assert rig.direct_count == 1
         rig.effect = lambda call: "hold" if call.member_id == 0 else followers
         sent = rig.submit()
