@@ -20,6 +20,7 @@ from matplotlib.patches import Patch
 from raft_actors.analysis.actor_processes import ActorProcess
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.plots.figures import MARKERS, SERIES, axes_for, latency_axis, over_time
+from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run, processes_of
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, by_collection, call_times
@@ -58,7 +59,7 @@ def plot_calls(run: Run) -> Axes:
         rows, layer = calls[calls["rank"] == rank], 2 if rank == NAMED_MAX else 3
         x, y = rows["t_start"] / 1e9, rows["total_ms"].clip(lower=0.001)
         axes.scatter(x, y, s=size, alpha=0.75, linewidths=0, zorder=layer, **style)
-        entries.append(Line2D([], [], linestyle="", label=name.replace("$", r"\$"), **style))
+        entries.append(Line2D([], [], linestyle="", label=literal(name), **style))
     crashes = actor_crashes(run)
     for begin_s, gap_ms in zip(crashes["t_last_seen"] / 1e9, crashes["gap_ms"], strict=True):
         axes.axvspan(begin_s, begin_s + gap_ms / 1000, color=GAP["facecolor"], linewidth=0, zorder=0)
@@ -182,7 +183,7 @@ def _label_gaps(axes: Axes, lane: int, crashes: pd.DataFrame, end: int) -> None:
 def _lanes(ax: Axes | None, run: Run, names: Sequence[str], lane_inches: float = 0.32) -> Axes:
     """Returns axes with a horizontal lane for each name, from the top down."""
     axes = axes_for(ax, run, height=1.4 + lane_inches * max(len(names), 2))
-    axes.set_yticks(range(len(names)), names, parse_math=False)
+    axes.set_yticks(range(len(names)), [literal(name) for name in names])
     axes.set_ylim(max(len(names), 1) - 0.4, -0.6)
     axes.tick_params(axis="y", length=0)
     if not names:

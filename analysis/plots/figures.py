@@ -37,6 +37,7 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run
 from raft_actors.analysis.frames import concat, key_columns, simulated_seeds
+from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import end_ns, hatch_disturbances, mark_leaders, name_faults, shade_faults
 from raft_actors.analysis.run import Run, cached, origin_of
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
@@ -228,7 +229,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
         answered = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
         axes.stairs(answered, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all answered")
     for name in (name for name in styles if name in rates):
-        _stairs(axes, edges, _while_present(rates[name]), **styles[name], label=name)
+        _stairs(axes, edges, _while_present(rates[name]), **styles[name], label=literal(name))
     for name in (name for name in FAILURES if name in rates):
         axes.stairs(rates[name], edges / 1e9, fill=True, color=FAILURES[name], alpha=0.8, zorder=3, label=name)
     axes.set_ylim(bottom=0)
@@ -278,7 +279,7 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
         style = {"color": FAILURES[str(status)], "marker": markers[name], "edgecolors": "#000000", "linewidths": 0.5}
         axes.scatter(group["x"], group["y"], s=30, rasterized=True, zorder=3, **style)
     entry = partial(Line2D, [], [], linestyle="", markersize=6)
-    legend_entries = [entry(color=styles[name]["color"], marker=markers[name], label=name) for name in styles]
+    legend_entries = [entry(color=styles[name]["color"], marker=markers[name], label=literal(name)) for name in styles]
     for status in (status for status in FAILURES if (points["status"] == status).any()):
         legend_entries.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
     latency_axis(axes)
@@ -473,7 +474,7 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: str, styles: Mapping[Any, dict[str,
     groups = ops.groupby([by, *others], observed=True, dropna=False)
     for own_style, ((name, *keys), group) in zip(_styles(), groups, strict=False):
         style = own_style if others else styles.get(name, own_style)
-        label = ", ".join([str(name), *map("{}={}".format, others, keys)]) + _failed_note(group)
+        label = literal(", ".join([str(name), *map("{}={}".format, others, keys)])) + _failed_note(group)
         if seeds:
             _draw_tails_of_seeds(axes, group, style | {"label": label})
         else:
@@ -544,7 +545,7 @@ def _picture(*runs: Run, height: float, create: Callable[..., Figure] = Picture)
     """Returns an empty figure that names the runs' conditions."""
     figure = create(figsize=(10, height), layout="constrained")
     facts = "\n".join(fill(conditions(run), LINE_CHARACTERS) for run in runs)
-    figure.supxlabel(facts, x=0.005, ha="left", fontsize=7.5, color="#666666")
+    figure.supxlabel(literal(facts), x=0.005, ha="left", fontsize=7.5, color="#666666")
     return figure
 
 

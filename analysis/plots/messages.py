@@ -22,6 +22,7 @@ from matplotlib.transforms import ScaledTranslation
 from raft_actors.analysis.arguments import clock_bound, require_run
 from raft_actors.analysis.frames import detail
 from raft_actors.analysis.plots.figures import ROLES, axes_for
+from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import FAULTS, LABEL_PT, PT_PER_INCH, end_ns
 from raft_actors.analysis.run import Run, gaps_of, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, fault_ends
@@ -235,7 +236,10 @@ def _draw_rpcs(axes: Axes, run: Run, rpcs: pd.DataFrame, lanes: Mapping[int, int
     for rpc in rpcs.to_dict("records"):
         kind, sent_s = _kind(rpc, elected_ns), rpc["t_sent"] / 1e9
         kinds.add(kind)
-        style = KINDS.get(kind, OTHER_KIND) | {"label": kind, "zorder": 3 if rpc["method"] == "request_vote" else 2}
+        style = KINDS.get(kind, OTHER_KIND) | {
+            "label": literal(kind),
+            "zorder": 3 if rpc["method"] == "request_vote" else 2,
+        }
         sender, receiver = lanes[rpc["src"]], lanes[rpc["dst"]]
         edge = math.copysign(LANE_HALF, receiver - sender)
         if rpc["outcome"] in UNANSWERED:
@@ -248,7 +252,7 @@ def _draw_rpcs(axes: Axes, run: Run, rpcs: pd.DataFrame, lanes: Mapping[int, int
                 FancyArrowPatch(tail, head, arrowstyle="-|>", mutation_scale=10, shrinkA=0, shrinkB=0, **style)
             )
     entries: list[Artist] = [Line2D([], [], label=kind, **style) for kind, style in KINDS.items() if kind in kinds]
-    entries += [Line2D([], [], label=kind, **OTHER_KIND) for kind in sorted(kinds - {*KINDS})]
+    entries += [Line2D([], [], label=literal(kind), **OTHER_KIND) for kind in sorted(kinds - {*KINDS})]
     outcomes = [outcome for outcome in UNANSWERED if outcome in {*rpcs["outcome"]}]
     return entries + [Line2D([], [], color="#333333", linestyle="", label=each, **_marker(each)) for each in outcomes]
 
@@ -306,12 +310,10 @@ def _caption(run: Run, window: Window) -> Iterator[str]:
 
 
 def _write_above(axes: Axes, title: str, faults: str) -> None:
-    text = fill(faults, _line_characters(axes))
-    axes.annotate(
-        text, (0, 1), xycoords="axes fraction", va="bottom", color=FAULTS[0], fontsize=LABEL_PT, parse_math=False
-    )
+    text = literal(fill(faults, _line_characters(axes)))
+    axes.annotate(text, (0, 1), xycoords="axes fraction", va="bottom", color=FAULTS[0], fontsize=LABEL_PT)
     wrapped_title = fill(title, _line_characters(axes) * LABEL_PT // 10)
-    axes.set_title(wrapped_title, loc="left", fontsize=10, pad=4 + LINE_PT * len(text.splitlines()))
+    axes.set_title(literal(wrapped_title), loc="left", fontsize=10, pad=4 + LINE_PT * len(text.splitlines()))
 
 
 def _write_below(axes: Axes, entries: list[Artist], caption: str) -> None:
@@ -324,7 +326,7 @@ def _write_below(axes: Axes, entries: list[Artist], caption: str) -> None:
             handles=entries, ncols=columns, loc="upper left", bbox_to_anchor=(0, 0), bbox_transform=below_label, **style
         )
     legend_pt = LINE_PT * math.ceil(len(entries) / columns) + 4
-    text = fill(caption, _line_characters(axes))
+    text = literal(fill(caption, _line_characters(axes)))
     note = axes.annotate(text, (0, 0), (0, -legend_pt), xycoords=below_label, textcoords="offset points")
     note.set(va="top", color="#555555", fontsize=LABEL_PT)
     if axes.figure.figure.get_layout_engine() is None:  # nothing else will make space, so the axes give up their own

@@ -23,6 +23,7 @@ from matplotlib.patheffects import withStroke
 from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.frames import key_columns
 from raft_actors.analysis.plots.figures import BAND, FAILURES, MARKERS, SERIES, axes_for, latency_axis, of_seeds
+from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import BEHIND, DISTURBED
 from raft_actors.analysis.stats.faults import (
@@ -117,7 +118,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
         title += of_seeds(len(seeds))
     if left_out := sum(each.table["count"].sum() for each in runs) - drawn["count"].sum():
         title += f" ({left_out:,} others are left out)"
-    axes.set_title(title, loc="left", fontsize=10, parse_math=False)
+    axes.set_title(literal(title), loc="left", fontsize=10)
     return axes
 
 
@@ -319,8 +320,8 @@ def _legend_entries(labels: list[str], has_arrows: bool) -> list[Line2D]:
     entry, entries = partial(Line2D, [], []), []
     if len(labels) > 1:
         for label, colour in zip(labels, SERIES, strict=False):
-            text = fill(_short(label) or "no other condition", LEGEND_CHARACTERS).replace("$", r"\$")
-            entries.append(entry(color=colour, linewidth=4, label=text))
+            text = fill(_short(label) or "no other condition", LEGEND_CHARACTERS)
+            entries.append(entry(color=colour, linewidth=4, label=literal(text)))
     for position, column in reversed(list(enumerate(DRAWN))):  # in the order of the lines
         colour, dashes = (SERIES[position], DASHES[0]) if len(labels) == 1 else ("#666666", DASHES[position])
         entries.append(
@@ -352,7 +353,7 @@ def _draw_failures(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: st
         axes.xaxis.set_major_formatter(lambda share, _: percent(round(share, 10)))
     else:
         axes.xaxis.set_major_formatter(lambda value, _: f"{value:,.10g}")
-    axes.set_xlabel(label, fontsize=9, parse_math=False)
+    axes.set_xlabel(literal(label), fontsize=9)
     axes.set_ylabel("failed", fontsize=9)
     axes.tick_params(labelsize=9)
     axes.spines[["top", "right"]].set_visible(False)
@@ -369,5 +370,6 @@ def _draw_warnings(latencies: Axes, failures: Axes, steps: pd.DataFrame, paramet
         where = f"At {name}" if is_alone else f"Under “{fault}”"
         lines.append(fill(f"{where}, {evidence}.", WARNING_CHARACTERS) + "\n")
     if lines:
-        style: dict[str, Any] = {"textcoords": "offset points", "fontsize": 8, "va": "top", "parse_math": False}
-        failures.annotate("".join(lines[:LABELLED_STEPS_MAX]), (0, 0), (0, -38), xycoords="axes fraction", **style)
+        style: dict[str, Any] = {"textcoords": "offset points", "fontsize": 8, "va": "top"}
+        text = literal("".join(lines[:LABELLED_STEPS_MAX]))
+        failures.annotate(text, (0, 0), (0, -38), xycoords="axes fraction", **style)

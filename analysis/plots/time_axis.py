@@ -20,6 +20,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
 from raft_actors.analysis.frames import detail
+from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import DISTURBED, disturbances
 from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends
@@ -84,7 +85,7 @@ def shade_faults(axes: Axes, run: Run) -> list[Artist]:
     _draw_vertical_lines(axes, starts, color=line_colours, linewidth=0.9, alpha=opacity)
     for kind, start, end in _shaded_spans(run.faults["kind"], starts, ends):
         axes.axvspan(start / 1e9, end / 1e9, color=colours[kind], alpha=SHADE, linewidth=0, zorder=0)
-    return [Patch(facecolor=(colour, SHADE), edgecolor=colour, label=kind) for kind, colour in colours.items()]
+    return [Patch(facecolor=(colour, SHADE), edgecolor=colour, label=literal(kind)) for kind, colour in colours.items()]
 
 
 def _shaded_spans(kinds: pd.Series[Any], starts: pd.Series[int], ends: pd.Series[int]) -> list[tuple[str, int, int]]:
@@ -142,7 +143,7 @@ def name_faults(axes: Axes, run: Run) -> int:
             text += f"gap {number(cost['gap_ms'])} ms" + (f", {cost['warning']}" if cost["warning"] else "")
         colour, top = colours[fault["kind"]], (fault["t_start"] / 1e9, 1)
         annotate = partial(axes.annotate, xy=top, xycoords=("data", "axes fraction"), textcoords="offset points")
-        annotate(text, xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom", parse_math=False)
+        annotate(literal(text), xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom")
         line = {"arrowstyle": "-", "color": colour, "linewidth": 0.9, "shrinkA": 0, "shrinkB": 0}
         annotate("", xytext=(0, (row + 1) * ROW_PT - 2), arrowprops=line)
     return ROW_PT * (max(rows) + 1)

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
+from urllib.parse import quote
 
 import pytest
 
@@ -59,7 +60,7 @@ class ChatInMemory:
 
         self.store = kv.connect("chat")
         no_decorator = Mock(return_value=lambda cls: cls)
-        names.update(store=self.store, sessions=self.sessions)
+        names.update(store=self.store, sessions=self.sessions, accounts=self.accounts)
         names.update(serve=SimpleNamespace(deployment=no_decorator, ingress=no_decorator))
         exec(rest[rest.index("api = FastAPI()") : rest.index("serve.run(")], names)
         self.handler = names["Chat"]()
@@ -234,6 +235,18 @@ def test_a_name_of_201_bytes_gets_400(chat: ChatInMemory, is_full: bool) -> None
         chat.store.set_quota(1)
     assert chat.post(f"/chat/{'é' * 100}a/r1?text=hi").status_code == 400
     assert chat.post(f"/staff/refunds/{'é' * 100}a/0?approve=true").status_code == 400
+
+
+def test_no_endpoint_passes_on_a_users_control_characters(chat: ChatInMemory) -> None:
+    foreign = quote("é\x1b[2J\x9b\u202e")
+    answers = [
+        chat.post(f"/chat/{foreign}/{foreign}?text={foreign}").text,
+        chat.post(f"/chat/{foreign}/r2?text=refund 20").text,
+        chat.post(f"/staff/refunds/{foreign}/0?approve=true").text,
+        report := chat.handler.report(),
+    ]
+    assert "".join(answers).replace("\n", "").isprintable()
+    assert r"é\x1b[2J\x9b\u202e" in report
 
 
 def test_a_decision_for_an_unknown_user_stores_no_session(chat: ChatInMemory) -> None:

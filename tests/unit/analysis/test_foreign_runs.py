@@ -14,9 +14,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+import raft_actors
 from raft_actors import analysis
 from raft_actors.analysis.__main__ import main
 from raft_actors.analysis.meta import FIELDS
+from raft_actors.analysis.plots.figures import without_pyplot
 from raft_actors.recording.schema import FRAMES, ColumnType, RawValue, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 
@@ -68,6 +70,46 @@ def assert_harmless(text: str) -> None:
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write(tmp_path_factory.mktemp("foreign") / FOREIGN, FOREIGN)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("error")  # Matplotlib's warning of a missing glyph repeats the control character
+class TestFigures:
+    TEXT = "_$x^$\x1b"
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def marked(cls, tmp_path_factory: pytest.TempPathFactory) -> analysis.Run:
+        return analysis.load_run(write(tmp_path_factory.mktemp("figures") / cls.TEXT, cls.TEXT))
+
+    @pytest.mark.parametrize("name", [name for name in analysis.__all__ if name.startswith("plot_")])
+    def test_a_plot_draws_foreign_text(self, marked: analysis.Run, name: str) -> None:
+        arguments = {
+            "plot_tail": (marked, "client"),
+            "plot_tails": ({self.TEXT: marked},),
+            "plot_samples": (marked, "fsync_ms"),
+            "plot_sweep": (analysis.concat({1: marked, 2: marked}, names=[self.TEXT]),),
+        }
+        with without_pyplot():
+            getattr(analysis, name)(*arguments.get(name, (marked,))).figure.draw_without_rendering()
+
+    def test_a_legend_names_the_client(self, marked: analysis.Run) -> None:
+        with without_pyplot():
+            (entry,) = analysis.plot_tail(marked, "client").get_legend().get_texts()
+        assert entry.get_text() == r" _\$x^\$\x1b"
+
+    def test_the_pages_are_written(self, marked: analysis.Run, tmp_path: Path) -> None:
+        analysis.write_report(marked, analysis.check_run(marked), tmp_path / "report.html")
+        analysis.write_comparison(marked, marked, tmp_path / "comparison.html")
+
+    def test_the_report_of_a_true_run_names_a_client_that_was_cut_off(self, tmp_path: Path) -> None:
+        with raft_actors.simulate(seed=1) as sim:
+            store = sim.connect(label="$x^$")
+            store.put("a", 1)
+            sim.faults.cut("$x^$", "follower")
+            store.put("a", 2)
+        analysis.write_report(sim.run, analysis.check_run(sim.run), tmp_path / "report.html")
+        assert "$x^$" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.long
