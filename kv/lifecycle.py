@@ -223,8 +223,8 @@ class Status:
     archive", "restoring from the archive", "starting members", "supervising", "waiting for lost nodes", "recovering
     from a lost majority" or "stopped". None if the keeper does not answer."""
     recording: str | None = None
-    """A sentence on the recorded run: its directory, its size and limit, and what the limit has deleted. None if the
-    store is not being recorded."""
+    """A sentence on the recorded run: its directory, its size and limit, and what the limit has deleted; or that the
+    recorder has died. None if the store is not recorded."""
 
     @property
     def leader(self) -> int | None:
@@ -347,6 +347,8 @@ def shutdown(
 
     A member with a long log first takes a snapshot, so that the next start is quick. The shutdown waits while that
     snapshot makes progress, and prints the progress to stderr after 3 s.
+
+    A recorded run is completed. Its path and node are logged as a warning, also if the recorder has died.
 
     Args:
         name: The store's name.

@@ -46,6 +46,7 @@ from raft_actors.cluster.caller.status import (
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
+from raft_actors.cluster.open_run import recording_problem
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
@@ -156,6 +157,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
         for row in found.nodes:
             row["relay"] = "runs" if row["node_id"] in with_relay else None
         _add_member_problems(found, reports)
+        found.problems.extend(filter(None, [recording_problem(group)]))
     return found
 
 

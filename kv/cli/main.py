@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import click
-from ray.exceptions import RayActorError, RayError
+from ray.exceptions import RayError
 
 from raft_actors import kv
 from raft_actors._version import __version__
@@ -65,7 +65,7 @@ from raft_actors.kv.cli.ray_connection import exiting_promptly
 from raft_actors.kv.cli.render import document_text, rows_text
 from raft_actors.kv.cli.top import top
 from raft_actors.kv.errors import PickleForbidden
-from raft_actors.network.actors import ask, find_actor, get
+from raft_actors.network.actors import ACTOR_DOWN, ask, find_actor, get
 from raft_actors.network.head import note_change
 from raft_actors.network.names import keeper_name, peer_name, shell_command
 
@@ -393,7 +393,7 @@ def _restart(common: Common, member_id: int) -> MemberStatus:
             "one; check `raft-kv status` in a few seconds."
         )
     note_change()
-    with suppress(RayActorError):  # the process exited, as intended
+    with suppress(*ACTOR_DOWN):  # the process exited, as intended
         get(peer.restart.remote(), common.timeout_s)
     return before
 

@@ -31,12 +31,13 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded, RayError
+from ray.exceptions import PendingCallsLimitExceeded, RayError
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
 from raft_actors.network.actors import (
+    ACTOR_ENDED,
     DIRECT,
     Wire,
     begin_named,
@@ -267,7 +268,7 @@ class RayServers:
     def _done(self, server: _Server, done: Done, future: Future[Any]) -> None:
         """Pass the answer on without blocking: this runs in a thread that all calls share."""
         failure = future.exception()
-        if isinstance(failure, ActorDiedError):
+        if isinstance(failure, ACTOR_ENDED):
             self._lose(server)
         answer = None if failure is not None else future.result()
         self._end(done, answer if type(answer) is bytes else None)
@@ -404,7 +405,7 @@ class RayServers:
     def _on_address_answer(self, server: _Server, answer: Future[str]) -> None:
         """Handle the answer to an address request. Runs in Ray's callback thread, which the whole process shares."""
         failure = answer.exception()
-        if isinstance(failure, ActorDiedError):
+        if isinstance(failure, ACTOR_ENDED):
             self._lose(server)
         elif failure is not None:
             self._ask_again(server)

@@ -25,12 +25,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakValueDictionary, ref
 
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import RayError
 
 from raft_actors.client.shared_client import close_at_exit
 from raft_actors.clock import Wakeup
 from raft_actors.errors import RecorderUnreachable
-from raft_actors.network.actors import connection, find_actor, result_of
+from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, result_of
 from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.process import StallGauge
@@ -256,7 +256,7 @@ def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteReco
             return None
         clock, fingerprinter = result_of(actor.join.remote(), min(timeout_s, ANSWER_TIMEOUT_S))
         return RemoteRecorder(group, actor, clock, fingerprinter)
-    except ActorDiedError:
+    except ACTOR_ENDED:
         return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:
         raise RecorderUnreachable(

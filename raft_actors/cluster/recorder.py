@@ -20,7 +20,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
+from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.client.remote_recorder import (
     ANSWER_TIMEOUT_S,
@@ -33,6 +33,7 @@ from raft_actors.client.remote_recorder import (
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import pin_here
+from raft_actors.cluster.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.cluster.record_dir import make_run_directory
 from raft_actors.config import RECORD_BYTES_MAX
@@ -40,6 +41,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import RecorderUnreachable, StartTimeout
 from raft_actors.failures import last_line
 from raft_actors.network.actors import (
+    ACTOR_ENDED,
     ANSWERED_S,
     answers_of,
     begin,
@@ -126,6 +128,12 @@ class RunRecorder:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._collect_for_ever, name="collect", daemon=True)
         self._thread.start()
+
+    def announce(self) -> None:
+        """Notes the run on Ray's head, so that it can be named even after this actor's death."""
+        with self._closing:
+            if not self._stop.is_set():  # otherwise a shutdown may have deleted the note already
+                note_open_run(self._group, self.directory())
 
     def join(self) -> tuple[RunClock, Fingerprinter]:
         """Returns what a process needs in order to record rows of this run."""
@@ -334,6 +342,8 @@ def start_recorder(
         "the start, which waits for the recorder again"
     )
     if (actor := find_actor(recorder_name(group))) is None:
+        if problem := recording_problem(group):
+            LOG.warning("store=%s begins another run, because %s", group, problem)
         supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
         if deadline.has_passed:  # the node may not have said which packages it lacks
             raise too_slow
@@ -344,7 +354,7 @@ def start_recorder(
             lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max, reveals_values),
         )
     try:
-        get(actor.join.remote(), max(ANSWERED_S, deadline.left_s))
+        get(actor.announce.remote(), max(ANSWERED_S, deadline.left_s))
     except GetTimeoutError:
         raise too_slow from None
     except RayError as failure:
@@ -363,19 +373,29 @@ def count_injector(group: str) -> int:
 
 
 def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
-    """Completes the run, kills its actor and returns the run's directory. Returns None if nothing was recorded, or if
-    another process stopped the recorder first."""
-    actor = find_actor(recorder_name(group))
-    if actor is None:
+    """Completes the run, logs where it is, kills its actor and returns the run's directory.
+
+    Returns None if nothing was recorded, if another process stopped the recorder first, or, with a warning, if the
+    recorder has died. Raises `RayError` if a living recorder cannot complete the run.
+    """
+    actor, run = find_actor(recorder_name(group)), find_open_run(group)
+    if actor is None and run is None:
         return None
     note_change()
     close_recorders(group)
+    directory: str | None = None
     try:
-        directory: str = get(actor.close.remote(), timeout_s)
-    except ActorDiedError as failure:
-        if "ray.kill" not in str(failure):  # if another process killed the recorder, that process reports the result
-            raise
-        return None
+        if actor is not None:
+            with contextlib.suppress(*ACTOR_ENDED):
+                directory = get(actor.close.remote(), timeout_s)
+        if directory is not None:
+            node = "the recorder's node" if run is None else f"node {run.node}"  # release 2.3 leaves no note
+            # Python shows no lower level by default, and a job's output may be all that its user sees.
+            LOG.warning("store=%s recorded its run in %s on %s", group, directory, node)
+        elif run is not None and run == find_open_run(group):  # otherwise another shutdown has reported the run
+            LOG.warning("store=%s %s", group, run.describe_early_end())
     finally:
-        ray.kill(actor, no_restart=True)
+        forget_open_run(group)
+        if actor is not None:
+            ray.kill(actor, no_restart=True)
     return directory

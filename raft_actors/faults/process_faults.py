@@ -33,7 +33,7 @@ from time import monotonic_ns as now_ns
 from typing import Any, Final
 
 import ray
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import RayError
 
 from raft_actors.cluster.nodes import options_for_node
 from raft_actors.core.types import MemberId
@@ -44,7 +44,7 @@ from raft_actors.faults.lasting import SUBJECTS, ActiveFault, LastingFaults, las
 from raft_actors.faults.model.rules import Node
 from raft_actors.faults.node_agent import RayNodeAgent
 from raft_actors.faults.validation import check_kill, member_number, process_names
-from raft_actors.network.actors import find_actor
+from raft_actors.network.actors import ACTOR_ENDED, find_actor
 from raft_actors.network.names import peer_name, server_name
 
 ASK_S: Final = 3.0
@@ -114,7 +114,15 @@ class ProcessFaults:
 
     async def start_agents(self, node_ids: Iterable[str]) -> None:
         """Returns once each of these Ray nodes has a running agent. Raises `FaultFailed`."""
-        await asyncio.gather(*(self._ask(node_id, "ping") for node_id in node_ids))
+        await asyncio.gather(*map(self._start_agent, node_ids))
+
+    async def _start_agent(self, node_id: str) -> None:
+        try:
+            await self._ask(node_id, "ping")
+        except FaultUnanswered:
+            if node_id in self._agents:
+                raise
+            await self._ask(node_id, "ping")  # the first call has found that the agent had ended; this starts another
 
     def is_paused(self, node: Node, pid: int) -> bool:
         """Whether this process was stopped, and neither resumed nor ended since."""
@@ -346,11 +354,11 @@ class ProcessFaults:
                 "cause, and try again"
             ) from failure
         except RayError as failure:
-            if isinstance(failure, ActorDiedError):  # otherwise the handle keeps the agent and its faults alive
+            if isinstance(failure, ACTOR_ENDED):  # otherwise the handle keeps the agent and its faults alive
                 self._agents.pop(node_id, None)
             raise FaultUnanswered(
                 f"the fault agent on node {node_id} does not answer ({type(failure).__name__}), so the outcome of "
-                f"{action!r} is unknown: check with `ray status` that the node is alive"
+                f"{action!r} is unknown: check with `ray status` that the node is alive, and connect again"
             ) from None
 
     def _agent(self, node_id: str) -> Any:

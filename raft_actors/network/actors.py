@@ -23,7 +23,16 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
 import ray.util
-from ray.exceptions import GetTimeoutError, RayError, RayTaskError
+from ray.exceptions import (
+    ActorDiedError,
+    ActorUnschedulableError,
+    GetTimeoutError,
+    OutOfMemoryError,
+    RayActorError,
+    RayError,
+    RayTaskError,
+    RuntimeEnvSetupError,
+)
 
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
@@ -46,6 +55,12 @@ CREATE_PAUSE_S: Final = 0.05
 """Bounded retries for creating an actor: a taken name may be free a moment later, and then taken again."""
 ANSWERED_S: Final = 0.1
 """Timeout for fetching an answer that has either arrived already or will not come."""
+
+ACTOR_ENDED: Final = (ActorDiedError, OutOfMemoryError, ActorUnschedulableError, RuntimeEnvSetupError)
+"""What a call raises if its actor has ended. Ray names the error after the cause, and only the first is a
+`RayActorError`. For example, after a kill by the memory monitor, every call on that handle raises the second."""
+ACTOR_DOWN: Final = (*ACTOR_ENDED, RayActorError)
+"""Also includes an actor that is restarting or cannot be reached."""
 
 _is_forked_from_ray = False
 """Whether this process was forked from a connected process. Ray's threads and locks do not survive a fork: Ray still

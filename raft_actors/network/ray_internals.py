@@ -308,7 +308,8 @@ def write_to_head(key: str, value: str | bytes) -> None:
 
 
 HEAD_DELETION: Final = Ability(
-    "ray.experimental.internal_kv:_internal_kv_del", loss="each call through Ray Client leaves a key on Ray's head"
+    "ray.experimental.internal_kv:_internal_kv_del",
+    loss="each call through Ray Client leaves a key on Ray's head, and a complete run is reported as incomplete",
 )
 
 

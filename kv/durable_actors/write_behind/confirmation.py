@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-from ray.exceptions import RayActorError, RayTaskError
+from ray.exceptions import RayTaskError
 
 from raft_actors.checks import checked
 from raft_actors.client.timeouts import finite_s, limit_s
@@ -27,7 +27,7 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaite
 from raft_actors.kv.durable_actors.store import run, would_stall_loop
 from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 from raft_actors.kv.errors import InvalidArgument, UseAio
-from raft_actors.network.actors import head_timeout, result_of
+from raft_actors.network.actors import ACTOR_DOWN, head_timeout, result_of
 
 
 async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -130,7 +130,7 @@ class committed:
             yield
         except RayTaskError as failure:
             raise failure.cause from None
-        except RayActorError as failure:
+        except ACTOR_DOWN as failure:
             if is_exit:
                 raise block_not_committed("the actor has died, or cannot be reached") from failure
             raise

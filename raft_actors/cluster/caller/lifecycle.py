@@ -55,6 +55,7 @@ from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
+    ACTOR_DOWN,
     find_actor,
     get,
     group_names,
@@ -312,8 +313,9 @@ def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False)
         ) from None
     except RuntimeEnvSetupError as failure:  # the runtime_env given for the members
         raise could_not_be_made(group, last_line(failure)) from failure
-    except RayActorError as failure:
-        if made_here and failure.actor_init_failed:  # another caller's keeper may fail where ours would not
+    except ACTOR_DOWN as failure:
+        has_raised = isinstance(failure, RayActorError) and failure.actor_init_failed
+        if made_here and has_raised:  # another caller's keeper may fail where ours would not
             raise could_not_be_made(group, last_line(failure)) from failure
         raise _KeeperEnded(last_line(failure)) from failure
 

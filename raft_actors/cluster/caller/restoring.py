@@ -15,14 +15,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
-from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
+from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
 from raft_actors.cluster.nodes import own_variables, supply_nodes
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.errors import AlreadyExists, RaftActorsError, RecoveryRejected
-from raft_actors.network.actors import IN_NO_GROUP, answer_of, begin, create_or_find, get
+from raft_actors.network.actors import ACTOR_DOWN, IN_NO_GROUP, answer_of, begin, create_or_find, get
 from raft_actors.network.names import NAMESPACE, keeper_name
 
 NAME_POLL_S: Final = 0.05
@@ -77,7 +77,7 @@ def ask_restorer(call: Callable[[], Any], timeout_s: float, what: str) -> Any:
         raise RecoveryRejected(
             f"{what} failed with {type(failure.cause).__name__}: {failure.cause}; fix the cause, then try again"
         ) from failure
-    except RayActorError as failure:
+    except ACTOR_DOWN as failure:
         raise RecoveryRejected(
             f"{what} failed: the restorer's process exited before it was done; check that its node is alive and has "
             "free memory, then try again"
@@ -87,7 +87,7 @@ def ask_restorer(call: Callable[[], Any], timeout_s: float, what: str) -> Any:
             f"{what} failed: no answer within {timeout_s:.0f} s from the restorer's process; check its node and disk, "
             "then try again"
         ) from failure
-    except RayError as failure:  # for example, the node no longer exists
+    except RayError as failure:
         raise RecoveryRejected(
             f"{what} failed: {failure}; check the nodes with `ray status`, then try again"
         ) from failure

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 import ray
-from ray.exceptions import RayActorError, RayError, RayTaskError
+from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.shared_client import end_clients
@@ -38,6 +38,7 @@ from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FlushFailed, PeerFailed, StorageError, Superseded
 from raft_actors.network.actors import (
+    ACTOR_DOWN,
     ANSWERED_S,
     answer_of,
     answers_of,
@@ -376,7 +377,7 @@ def _kill_peers(peers: Mapping[MemberId, Any], answering: list[MemberId], timeou
         except RayTaskError as failure:
             cause = failure.cause
             failures.extend(cause.failures if isinstance(cause, PeerFailed) else [f"member {member_id}: {cause}"])
-        except RayActorError:
+        except ACTOR_DOWN:
             pass  # already dead, so there is nothing to stop
         except ray.exceptions.GetTimeoutError:
             failures.append(f"member {member_id}: did not stop within {timeout_s:.0f} s and was killed")

@@ -36,6 +36,7 @@ from raft_actors.cluster.caller.lifecycle import (
 )
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.memory import memory_kill
+from raft_actors.cluster.open_run import recording_problem
 from raft_actors.cluster.options import StartProgress
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.configuration import majority
@@ -197,7 +198,7 @@ def group_report(
     name: str, timeout_s: float = ASK_TIMEOUT_S
 ) -> tuple[tuple[MemberStatus, ...], str | None, str | None]:
     """Returns the result of `group_status`; the keeper's phase, or None if the keeper does not answer; and a sentence
-    on the recording, or None if there is no recorder."""
+    on the recording, or None if the group is not recorded."""
     require_ray()
     deadline_s = time.monotonic() + timeout_s
     asked = begin_named(keeper_name(check_group(name)), "progress")
@@ -206,7 +207,7 @@ def group_report(
     deadline_s = min(deadline_s, time.monotonic() + KEEPER_TIMEOUT_S)
     progress: StartProgress | None = answer_of(asked, max(0.0, deadline_s - time.monotonic()))
     silent = None if described is None else "the recorder does not answer"
-    recording = answer_of(described, max(0.0, deadline_s - time.monotonic()), silent)
+    recording = answer_of(described, max(0.0, deadline_s - time.monotonic())) or recording_problem(name) or silent
     phase = None if progress is None else progress["phase"]
     return _with_memory_kills(name, _status_rows(answers, progress)), phase, recording
 

@@ -41,13 +41,13 @@ from random import Random
 from typing import Any, Final
 
 import ray
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import RayError
 
 from raft_actors.clock import TimedQueue, Wakeup, monotonic_ms
 from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
-from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
+from raft_actors.network.actors import ACTOR_ENDED, Begin, Ended, connection, find_actor, require_ray
 from raft_actors.network.names import faults_name
 from raft_actors.network.pending import CallLost, Dropped, ignore_drop
 
@@ -373,7 +373,7 @@ class _Subscriber:
             return False  # the injector is stalled and its last orders stay in force, or the wire is closed
         try:
             orders = answer.result()
-        except ActorDiedError:
+        except ACTOR_ENDED:
             self._forget()
             return False
         self._apply_orders(orders)

@@ -14,11 +14,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final
 
-from ray.exceptions import ActorDiedError, RayError
+from ray.exceptions import RayError
 
 from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
-from raft_actors.network.actors import Wire, call_with_bytes, find_actor
+from raft_actors.network.actors import ACTOR_ENDED, Wire, call_with_bytes, find_actor
 from raft_actors.network.lookups import Lookups
 from raft_actors.network.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
@@ -111,7 +111,7 @@ class RayTransport:
             if error is None:
                 answered(future.result())
                 return
-            if isinstance(error, ActorDiedError):
+            if isinstance(error, ACTOR_ENDED):
                 self._look_up_again(to, handle)
             lost()
 

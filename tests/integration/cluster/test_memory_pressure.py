@@ -47,3 +47,14 @@ def test_a_command_names_the_memory_monitor_and_the_fix_in_time(saw: dict[str, A
 def test_the_store_returns_with_its_data_and_still_names_the_cause(saw: dict[str, Any]) -> None:
     assert (saw["before"], saw["kept"]) == (None, 1)
     assert "memory monitor" in saw["afterwards"]
+
+
+def test_the_members_leave_a_killed_injector_for_the_next_one(saw: dict[str, Any]) -> None:
+    assert {0, 1} <= set(saw["experiment"]["subscribers"])
+
+
+@pytest.mark.parametrize(("command", "expected_code"), [("status", 0), ("doctor", 1), ("shutdown", 0)])
+def test_a_command_says_that_the_recording_has_ended(saw: dict[str, Any], command: str, expected_code: int) -> None:
+    code, text = saw["experiment"][command].values()
+    assert code == expected_code
+    assert f"recorder was killed by Ray's memory monitor, so the run in {saw['experiment']['run']} on node" in text

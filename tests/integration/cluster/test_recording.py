@@ -24,6 +24,7 @@ from raft_actors.client import remote_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.caller import first_write
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.open_run import recording_problem
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.kv.cli.main import cli
 from raft_actors.network.actors import answer_of, find_actor
@@ -268,7 +269,9 @@ class TestARun:
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
         kv.shutdown(group_name)
 
-    def test_a_run_whose_recorder_was_killed_still_loads(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_a_run_whose_recorder_was_killed_is_reported_and_still_loads(
+        self, group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    ) -> None:
         runs = tmp_path / "runs"
         config = kv.Config(raft=FAST)
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
@@ -279,7 +282,11 @@ class TestARun:
             ray.kill(ray.get_actor(recorder_name(group_name), namespace=NAMESPACE), no_restart=True)
             store.put("after", 1)  # the store works without its recorder
             assert store.get("after") == 1
+            ended = f"the recorder has died, so the run in {directory} on node {ray.util.get_node_ip_address()} has"
+            eventually(lambda: ended in str(kv.status(group_name).recording))
             kv.shutdown(group_name)
+        assert caplog.text.count(ended) == 1
+        assert recording_problem(group_name) is None
         run = analysis.load_run(directory)
         assert not run.meta["closed"]
         assert not run.meta["complete"]
@@ -287,7 +294,7 @@ class TestARun:
         assert "leader" in set(run.events["kind"])
 
     def test_stopping_the_recorder_twice_is_not_an_error(
-        self, group_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+        self, group_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Of two concurrent shutdowns, the first ends the recorder while the second waits for its answer."""
         recorder.start_recorder(group_name, "created", 1, str(tmp_path), {}, Deadline(PATIENCE_S))
@@ -296,6 +303,8 @@ class TestARun:
         eventually(lambda: answer_of(actor.directory.remote(), 5.0) is None)
         monkeypatch.setattr(recorder, "find_actor", lambda _: actor)
         assert recorder.stop_recorder(group_name) is None
+        where = f"in {recorded(tmp_path)[0]} on node {ray.util.get_node_ip_address()}"
+        assert caplog.messages == [f"store={group_name} recorded its run {where}"]
 
 
 def test_a_slow_recorder_gets_the_starts_timeout_and_a_repeated_start_waits_for_it(

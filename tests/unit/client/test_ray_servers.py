@@ -13,7 +13,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from ray.exceptions import ActorDiedError, ActorUnavailableError
+from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
 
 from raft_actors.client import ray_servers
 from raft_actors.client.ray_servers import RayServers
@@ -152,7 +152,10 @@ class TestLookup:
         ray.actors = {NAME: FakeHandle("its successor")}
         assert names(servers) == ["its successor"]
 
-    def test_a_dead_server_is_called_again_once_it_is_recreated(self, ray: FakeRay, servers: RayServers) -> None:
+    @pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
+    def test_a_dead_server_is_called_again_once_it_is_recreated(
+        self, death: Exception, ray: FakeRay, servers: RayServers
+    ) -> None:
         """Until then Ray lists only the other servers."""
         ray.actors[SECOND_NAME] = FakeHandle("another")
         servers.request_refresh()
@@ -160,7 +163,7 @@ class TestLookup:
         server(servers, SECOND)
         del ray.actors[NAME]
         assert servers.begin(FIRST, "submit", b"", lambda _: None)
-        ended.handle.submit.calls[0].set_exception(ActorDiedError())
+        ended.handle.submit.calls[0].set_exception(death)
         assert not servers.begin(FIRST, "submit", b"", pytest.fail)
         wait_for(lambda: FIRST not in servers._servers)
         assert servers.members() == (FIRST, SECOND)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ray.exceptions import ActorDiedError, RayTaskError
+from ray.exceptions import ActorDiedError, OutOfMemoryError, RayTaskError
 
 import raft_actors.faults.process_faults
 from raft_actors.errors import FaultFailed, FaultUnanswered, TargetGone
@@ -64,6 +64,16 @@ class World:
 @pytest.fixture(name="world")
 def fixture_world(monkeypatch: pytest.MonkeyPatch) -> Callable[[FakeAgent], World]:
     return partial(World, monkeypatch=monkeypatch)
+
+
+@pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
+def test_connecting_again_replaces_an_agent_that_has_ended(
+    world: Callable[[FakeAgent], World], death: Exception
+) -> None:
+    faults = world(successor := FakeAgent()).faults
+    faults._agents["n1"] = FakeAgent(ping=death)
+    asyncio.run(faults.start_agents(["n1"]))
+    assert faults._agents["n1"] is successor
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from queue import Queue
 from types import SimpleNamespace
 
 import pytest
-from ray.exceptions import ActorDiedError
+from ray.exceptions import ActorDiedError, OutOfMemoryError
 
 import raft_actors.network.actors
 from raft_actors.core.types import EntryId, MemberId
@@ -47,10 +47,13 @@ class TestFetchingASnapshotSlice:
     def test_an_answer_of_none_means_that_the_snapshot_is_gone(self) -> None:
         assert self.answered(None) == [SliceLost.GONE]
 
-    def test_a_failed_call_means_that_the_slice_is_lost(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    @pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
+    def test_a_failed_call_means_that_the_slice_is_lost(
+        self, death: Exception, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         looked_up: Queue[str] = Queue()
         greeted = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(None)))
-        dead = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(ActorDiedError())))
+        dead = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(death)))
         actor = SimpleNamespace(hello=greeted, read_snapshot=dead)
         monkeypatch.setattr(transport, "find_actor", lambda name: looked_up.put(name) or actor)
         peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())

@@ -14,10 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
-from ray.exceptions import GetTimeoutError
+from ray.exceptions import ActorDiedError, GetTimeoutError, OutOfMemoryError
 
 from raft_actors import analysis
 from raft_actors.client import remote_recorder
@@ -359,3 +360,21 @@ def test_a_process_that_gives_due_times_records_its_stalls(monkeypatch: pytest.M
         until(lambda: "events" in sent)
     finally:
         rows.close()
+
+
+@pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
+def test_a_recorder_that_dies_in_mid_call_fails_neither_a_client_nor_a_shutdown(
+    death: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for module, wait in ((remote_recorder, "result_of"), (recorder, "get")):
+        monkeypatch.setattr(module, "find_actor", Mock())
+        monkeypatch.setattr(module, wait, Mock(side_effect=death))
+    monkeypatch.setattr(remote_recorder, "connection", lambda: "connected")
+    assert remote_recorder.find_recorder("g") is None
+
+    notes = {"g": Mock(describe_early_end=lambda: "has ended early")}
+    monkeypatch.setattr(recorder, "find_open_run", notes.get)
+    monkeypatch.setattr(recorder, "forget_open_run", notes.pop)
+    monkeypatch.setattr(ray, "kill", Mock())
+    assert recorder.stop_recorder("g") is None
+    assert (caplog.messages, notes) == (["store=g has ended early"], {})

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError, RayError
+from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError, OutOfMemoryError, RayError
 
 import raft_actors.faults.model.wire
 import raft_actors.network.actors
@@ -200,10 +200,13 @@ def test_the_subscriber_reports_held_messages_and_drops_them_on_order(ray: FakeR
     assert report.counts[0]["held"] == 2
 
 
-def test_when_the_injector_dies_its_faults_end_and_the_version_resets(ray: FakeRay, wire: FaultyWire) -> None:
+@pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
+def test_when_the_injector_dies_its_faults_end_and_the_version_resets(
+    death: Exception, ray: FakeRay, wire: FaultyWire
+) -> None:
     for _ in range(2):
         ray.next_report()
-    ray.answers.put(ActorDiedError())
+    ray.answers.put(death)
     assert ray.next_report().version == 0
     begun: Queue[str] = Queue()
     wire.send(1, "append_entries", 0, partial(answered, begun), lambda future: None)
