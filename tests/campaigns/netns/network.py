@@ -14,8 +14,10 @@ import shutil
 import signal
 import subprocess
 import time
+import uuid
 from collections import Counter
 from contextlib import suppress
+from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
@@ -39,7 +41,7 @@ def missing() -> str | None:
 
 
 class Network:
-    """Hosts numbered from 0, each with an address. A context manager: everything is gone in the end."""
+    """Hosts numbered from 0, each with an address and a boot id. A context manager: everything is gone in the end."""
 
     def __init__(self, size: int, *, prefix: str) -> None:
         self.hosts = range(size)
@@ -69,7 +71,9 @@ class Network:
 
     def on(self, host: int, *command: str) -> list[str]:
         """This command as it runs on the host."""
-        return ["ip", "netns", "exec", self._name(host), *command]
+        # `ip netns exec` gives each command a mount namespace of its own, so no other process sees this mount.
+        script = f'mount --bind {self._boot_id_file(host)} /proc/sys/kernel/random/boot_id && exec "$@"'
+        return ["ip", "netns", "exec", self._name(host), "sh", "-c", script, "-", *command]
 
     def cut(self, src: int, dst: int) -> bool:
         """What `src` sends to `dst` is lost from now on, until it was repaired as often as it was cut.
@@ -113,6 +117,8 @@ class Network:
         """With a namespace go its addresses, its rules and its ends of cables, and so the other ends."""
         for name in (*map(self._name, self.hosts), self._switch):
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True, timeout=COMMAND_S)
+        for host in self.hosts:
+            self._boot_id_file(host).unlink(missing_ok=True)
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
@@ -126,6 +132,10 @@ class Network:
     def _name(self, host: int) -> str:
         return f"{self._prefix}-{host}"
 
+    def _boot_id_file(self, host: int) -> Path:
+        """With the machine's boot id, a recording would take all hosts for one, and never compare their clocks."""
+        return Path(f"/run/{self._name(host)}.boot_id")
+
     def _add_switch(self) -> None:
         _run("ip", "netns", "add", self._switch)
         _run("ip", "-n", self._switch, "link", "add", "switch", "type", "bridge")
@@ -133,6 +143,7 @@ class Network:
 
     def _add_host(self, host: int) -> None:
         name, port = self._name(host), f"port{host}"
+        self._boot_id_file(host).write_text(f"{uuid.uuid4()}\n")
         _run("ip", "netns", "add", name)
         _run("ip", "-n", name, "link", "add", "eth0", "type", "veth", "peer", "name", port, "netns", self._switch)
         _run("ip", "-n", self._switch, "link", "set", port, "master", "switch")

@@ -1,4 +1,4 @@
-"""Machines that are Linux namespaces: each has its own address, host name, `/tmp` and home directory.
+"""Machines that are Linux namespaces: each has its own address, host name, boot id, `/tmp` and home directory.
 
 The process that `isolated_cluster.run_isolated` starts is the head's machine. The list of machines is kept in files,
 because two processes add and remove machines: the script, and Ray's autoscaler.
@@ -137,6 +137,8 @@ class Machines:
         return [
             f"hostname {_host_name(address)}",
             f"mount --bind {shlex.quote(str(self.disk(address)))} /tmp",
+            "cat /proc/sys/kernel/random/uuid > /tmp/boot_id",
+            "mount --bind /tmp/boot_id /proc/sys/kernel/random/boot_id",
             f"mkdir {HOME}",
             *(overlay if container else ()),
         ]
