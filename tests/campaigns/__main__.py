@@ -92,6 +92,10 @@ CAMPAIGNS: Final = {
     "netns-head": Entry(
         "Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).", "tests.campaigns.netns head"
     ),
+    "laptop": Entry(
+        "Run the guide's experiment on three hosts, and check it on a fourth (needs root, iproute2, OpenSSH).",
+        "tests.campaigns.laptop",
+    ),
     "churn": Entry(
         "Drain and kill worker nodes under Ray's autoscaler (needs root, iproute2).", "tests.campaigns.churn"
     ),

@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ra
 
 def first_cell() -> str:
     """The lines with which the manual begins its experiments in a notebook."""
-    (block,) = [each for each in each_block(DOCS / "guide" / "fault-experiments.md", "python") if "ray.init" in each]
+    blocks = each_block(DOCS / "guide" / "fault-experiments.md", "python")
+    (block,) = [each for each in blocks if each.endswith("ray.init()\n")]
     return block
 
 
