@@ -24,6 +24,7 @@ from raft_actors.analysis.checker.history import (
     fits,
     version_seen,
 )
+from raft_actors.analysis.terminal import printable
 
 VALUE_SHOWN: Final = 16
 """Maximum characters shown of a value. A longer value keeps its beginning and its end."""
@@ -91,8 +92,8 @@ def shortened(text: str, count_max: int) -> str:
 
 
 def plain(text: str) -> str:
-    """Escapes non-ASCII characters, which a font may lack."""
-    return text.encode("ascii", "backslashreplace").decode()
+    """Escapes control and non-ASCII characters, which a font may lack."""
+    return printable(text).encode("ascii", "backslashreplace").decode()
 
 
 # -- why -------------------------------------------------------------------------------------------------------------

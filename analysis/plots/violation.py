@@ -29,7 +29,6 @@ from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.explain import NAME_SHOWN, answered, asked, last_returned, plain, shortened, why
 from raft_actors.analysis.checker.history import Call, Op, lanes, occupied_until
 from raft_actors.analysis.checker.search import Judgement, Verdict
-from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import simulated
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.files import replacing
@@ -183,7 +182,7 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
     """Draws the last `calls_max` calls of a failing prefix (`Verdict.failing`). Times must be in nanoseconds."""
     plan = layout(calls, calls_max=calls_max, is_smallest=is_smallest)
     lane_count = max(lanes_of.stop for lanes_of in plan.clients.values())
-    left = max(len(shortened(plain(printable(client)), NAME_SHOWN)) for client in plan.clients) * CHARACTER + 0.35
+    left = max(len(shortened(plain(client), NAME_SHOWN)) for client in plan.clients) * CHARACTER + 0.35
     plot_width = max(plan.width, WIDTH_MIN - left)
     header = [
         (line, weight) for text, weight in _header(plan, title) for line in _wrapped(text, left + plot_width, weight)
@@ -237,8 +236,8 @@ def timeline_of(verdict: Verdict | OrderVerdict) -> Figure:
         )
     origin = "" if verdict.seed is None else f" ({simulated([verdict.seed])})"
     if isinstance(verdict, OrderVerdict):
-        return timeline(verdict.calls, title=verdict.fault + origin, is_smallest=False)
-    title = f"Key {shortened(plain(printable(verdict.key)), 60)}: no order of these calls explains all answers"
+        return timeline(verdict.calls, title=plain(verdict.fault) + origin, is_smallest=False)
+    title = f"Key {shortened(plain(verdict.key), 60)}: no order of these calls explains all answers"
     if not verdict.is_smallest:
         title += " (nor perhaps of fewer: the budget was spent)"
     return timeline(verdict.failing, title=title + origin, is_smallest=verdict.is_smallest)
@@ -263,7 +262,7 @@ def _wrapped(text: str, width: float, weight: str) -> list[str]:
 def _draw_clients(axes: Axes, plan: Layout, width: float) -> None:
     axes.set_yticks(
         [(lanes_of.start + lanes_of.stop) / 2 for lanes_of in plan.clients.values()],
-        [shortened(plain(printable(client)), NAME_SHOWN) for client in plan.clients],
+        [shortened(plain(client), NAME_SHOWN) for client in plan.clients],
         fontsize=FONT_SIZE + 0.5,
         parse_math=False,
     )
