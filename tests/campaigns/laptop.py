@@ -45,6 +45,9 @@ class User:
         self._variables = {name: value for name, value in ENVIRONMENT.items() if name.startswith("RAY_")}
         self._variables |= {"HOME": HOME, "PATH": f"{venv}/bin:/usr/bin:/bin", "HEAD": HEAD}
         self._variables["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # the manual's advice for Ray Client
+        # Four machines share this computer's cores, so their processes start slowly.
+        for name in ("RAY_CLIENT_SERVER_CHECK_CHANNEL_TIMEOUT_S", "RAY_worker_register_timeout_seconds"):
+            self._variables[name] = "300"
 
     def home(self, address: str) -> Path:
         """Returns the home directory as seen from outside the machine."""
@@ -63,8 +66,15 @@ class User:
         print(f"{address}$ {script.strip()}", flush=True)
         command = self._machines.on(address, *AS_USER, "sh", "-ec", f"cd ~/{folder}\n{script}")
         with tempfile.TemporaryFile("w+") as log:  # a daemon would keep a pipe open
-            environment = self._variables | variables
-            done = subprocess.run(command, env=environment, stdout=log, stderr=log, timeout=COMMAND_S, check=False)
+            done = subprocess.run(
+                command,
+                env=self._variables | variables,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # like a machine of its own: Linux shares the CPU among sessions
+                timeout=COMMAND_S,
+                check=False,
+            )
             log.seek(0)
             output = log.read()
         assert done.returncode == 0, output
