@@ -137,8 +137,7 @@ class Chat:
     @api.get("/staff/report", response_class=responses.PlainTextResponse)
     def report(self):  # not async, because to_frame blocks
         frame = sessions.to_frame("tokens", "refunds").join(accounts.to_frame("balance").balance, how="outer")
-        frame = frame.rename(index=lambda user: repr(user)[1:-1])  # an id may hold a terminal's escape sequences
-        return frame.to_string(columns=["tokens", "refunds", "balance"])
+        return frame.rename(index=lambda user: repr(user)[1:-1]).to_string(columns=["tokens", "refunds", "balance"])
 
 
 serve.run(Chat.bind())

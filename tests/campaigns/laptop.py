@@ -141,7 +141,7 @@ def play(machines: Machines, venv: Path) -> None:
     assert len({user.run(address, "cat /proc/sys/kernel/random/boot_id") for address in addresses}) == 4
     start_ssh(user, laptop)
     start_ray(user, workers)
-    submit, copy, connect, fetch = each_block(GUIDE, "sh")[-4:]
+    submit, copy, connect, fetch = each_block(GUIDE, "sh")
     follow_guide(user, laptop, "job", submit, copy)
     follow_guide(user, laptop, "client", connect, fetch)
 

@@ -110,7 +110,8 @@ def test_the_product_names_only_pages_that_exist() -> None:
 
 @pytest.mark.parametrize("page", GUIDE, ids=ids)
 def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: Path) -> None:
-    assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text"}
+    shell = {"sh"} if page.name == "fault-experiments.md" else set()  # tests/campaigns/laptop.py runs them all
+    assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *shell}
 
 
 def test_each_complete_program_is_short_and_is_shown_by_its_page() -> None:
