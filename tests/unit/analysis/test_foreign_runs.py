@@ -102,12 +102,13 @@ class TestFigures:
         analysis.write_report(marked, analysis.check_run(marked), tmp_path / "report.html")
         analysis.write_comparison(marked, marked, tmp_path / "comparison.html")
 
-    def test_the_report_of_a_true_run_names_a_client_that_was_cut_off(self, tmp_path: Path) -> None:
+    def test_the_report_of_a_sweep_names_the_client_that_was_delayed(self, tmp_path: Path) -> None:
         with raft_actors.simulate(seed=1) as sim:
             store = sim.connect(label="$x^$")
-            store.put("a", 1)
-            sim.faults.cut("$x^$", "follower")
-            store.put("a", 2)
+            for delay_ms in (1, 2, 3):
+                sim.faults.delay((delay_ms, delay_ms), src="$x^$")
+                for number in range(10):
+                    store.put("a", number)
         analysis.write_report(sim.run, analysis.check_run(sim.run), tmp_path / "report.html")
         assert "$x^$" in (tmp_path / "report.html").read_text()
 
