@@ -111,7 +111,7 @@ class SnapshotSender:
                 return
             giving = self._giving = OutgoingSnapshot(asked.job, slicer, asked)
         if giving is None or giving.job != asked.job:
-            link.reject_slice(SliceRejected(job=asked.job, why="the application has no such state"))
+            link.reject_slice(SliceRejected(job=asked.job, why="the server has no such state"))
             return
         giving.asked = asked
         if giving.gathering:
@@ -130,7 +130,7 @@ class SnapshotSender:
         if self._giving is not giving:
             return  # another job replaced this one, or the peer is gone
         if found is None:
-            link.reject_slice(SliceRejected(job=asked.job, why="the application has no such state"))
+            link.reject_slice(SliceRejected(job=asked.job, why="the server has no such state"))
         else:
             await self._send(giving.asked, *found, link)
 

@@ -35,7 +35,6 @@ from raft_actors.storage.protection import foreign_part, make_directories, squat
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
 _RISK: Final = "who could read or replace the recorded run"
-_ADVICE: Final = "give a record_dir (--record-dir) whose folders all belong to you or to root, such as '~/runs'"
 
 
 # -- in the process that writes ---------------------------------------------------------------------------------------
@@ -54,7 +53,7 @@ def make_run_directory(record_dir: str, group: str) -> Path:
         Files().make_directory(str(directory))
     except FileExistsError:
         if (owner := directory.lstat().st_uid) != os.geteuid():
-            raise ConfigError(f"{directory} belongs to user {owner}, {_RISK}: {_ADVICE}") from None
+            raise ConfigError(f"{directory} belongs to user {owner}, {_RISK}: {_advice()}") from None
     return directory
 
 
@@ -69,14 +68,21 @@ def _warn_once(warning: str) -> None:
     LOG.warning("%s", warning)
 
 
+def _advice() -> str:
+    """Names the writer and its home in full: to a driver that runs as another user, `~` means another folder."""
+    home = os.path.expanduser("~")
+    example = f", such as {os.path.join(home, 'runs')!r}" if os.path.isabs(home) and os.access(home, os.W_OK) else ""
+    return f"give a record_dir (--record-dir) whose folders all belong to user {os.geteuid()} or to root{example}"
+
+
 def _owner_warning(record_dir: str) -> str | None:
     foreign = foreign_part(Files(), record_dir)
-    return foreign and f"{foreign}, {_RISK}: unless you trust that user, {_ADVICE}"
+    return foreign and f"{foreign}, {_RISK}: unless you trust that user, {_advice()}"
 
 
 def _reject_squatters(record_dir: str) -> None:
     if squatted := squatted_part(Files(), record_dir):
-        raise ConfigError(f"{squatted}, {_RISK}, and any user could have created it: {_ADVICE}")
+        raise ConfigError(f"{squatted}, {_RISK}, and any user could have created it: {_advice()}")
 
 
 def unwritable(record_dir: str, failure: OSError) -> ConfigError:

@@ -394,6 +394,10 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
             LOG.warning("store=%s recorded its run in %s on %s", group, directory, node)
         elif run is not None and run == find_open_run(group):  # otherwise another shutdown has reported the run
             LOG.warning("store=%s %s", group, run.describe_early_end())
+    except RayError:
+        if run is not None:
+            LOG.warning("store=%s could not complete its run in %s on node %s", group, run.directory, run.node)
+        raise
     finally:
         forget_open_run(group)
         if actor is not None:

@@ -221,7 +221,7 @@ class PeerEngine:
     def save_snapshot(self, number: int, *, only_for_long_replay: bool = False) -> None:
         """Request a snapshot of everything committed here. Calls `save_ended`, now or later."""
         if self.feed.epoch is None:
-            self._ports.save_ended(number, NotSaved(why="this member's application is away; ask again"))
+            self._ports.save_ended(number, NotSaved(why="this member's server is away; ask again"))
         elif only_for_long_replay and not self.snapshots.is_replay_long(self.log_bytes):
             self._ports.save_ended(number, NotSaved(why="the log since the newest snapshot is short"))
         else:

@@ -159,7 +159,7 @@ def _foreign_parts(files: Files, path: str) -> Iterator[tuple[str, int]]:
     """Yields each folder or link on the way to `path` whose owner is not trusted, with that owner.
 
     Root and the owner of "/" can replace anything, and are trusted: inside a user namespace, root's folders may show
-    another id. So is the owner of our home, who can already make Python run code for us, through ~/.local. On OpenShift
+    another id. So is the owner of our home, who controls our shell's and our tools' settings. On OpenShift
     that is the image's user, while the process runs under a random id.
     """
     trusted = (files.user(), _ROOT, files.lstat("/").uid)

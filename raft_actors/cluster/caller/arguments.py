@@ -95,8 +95,10 @@ def _warn_of_foreign_archives(options: GroupOptions) -> None:
 
 
 def record_root(record_dir: str) -> str:
-    """Returns the absolute path of a `record_dir`. Raises `ConfigError` for a URI."""
+    """Returns the absolute path of a `record_dir`. Raises `ConfigError` for a URI, and for a `~` without a home."""
     reject_uri("record_dir", record_dir)
+    if _expanded(record_dir).startswith("~"):
+        raise ConfigError(f"record_dir={record_dir!r} names a home that does not exist: give an absolute path")
     return os.path.abspath(_expanded(record_dir))
 
 

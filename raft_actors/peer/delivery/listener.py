@@ -67,7 +67,7 @@ class ServerListener:
         self._running_peer = running_peer
         self._closed = threading.Event()
         self._connections: list[ServerConnection] = []
-        self._thread = threading.Thread(target=self._listen, name="application listener", daemon=True)
+        self._thread = threading.Thread(target=self._listen, name="server listener", daemon=True)
         self._thread.start()
 
     @property
@@ -143,7 +143,7 @@ class ServerConnection:
         """The latest report and its time, if this is the connection of the server's watchdog."""
         configure_connection(connection)
         connection.settimeout(WRITE_TIMEOUT_S)
-        self._thread = threading.Thread(target=self._run_reader, name="application link", daemon=True)
+        self._thread = threading.Thread(target=self._run_reader, name="server link", daemon=True)
         self._thread.start()
 
     # -- LinkToServer ----------------------------------------------------------------------------------------------

@@ -104,7 +104,7 @@ class LeaderHealth:
         led_ms = now_ms if state.leading is None else now_ms - state.leading.since_ms
         # Only the absence since the election, and since the last excuse, counts.
         if min(server_absent_ms, led_ms, now_ms - self._excused_ms) > self._application_absent_ms_max:
-            return "its application is away"
+            return "its server is away"
         if now_ms - self._disk_ok_ms > DISK_SILENT_MS_MAX:
             return "its disk stands still"
         return None

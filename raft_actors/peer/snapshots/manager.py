@@ -212,7 +212,7 @@ class SnapshotManager:
                 self._give_up(job, why, now_ms)
         elif applied_index is None:
             if self._wanted:
-                self._not_saved("this member's application is away, or states are being compared; ask again")
+                self._not_saved("this member's server is away, or states are being compared; ask again")
         elif not self._is_offer_open(now_ms) and self._is_due(applied_index, log_bytes, now_ms):
             if self.space.would_waste_reserve():
                 self.error = "the disk is too full for a snapshot: delete data, or free space on that disk"
@@ -288,7 +288,7 @@ class SnapshotManager:
         """Abandon an incomplete local snapshot, because the server is gone or was replaced."""
         job = self._job
         if job is not None and job.source is None and not job.is_complete:
-            self._give_up(job, "the application went away", now_ms)
+            self._give_up(job, "the server went away", now_ms)
 
     # -- the file -----------------------------------------------------------------------------------------------------
 

@@ -177,7 +177,7 @@ class TestSending:
                 await ask(peer, 0, 10)
                 await take(peer)
             await ask(peer, {"no state": 0, "behind": 11, "other job": 10}[why], job=2 if why == "other job" else 1)
-            assert (await rejected(peer)).why == "the application has no such state"
+            assert (await rejected(peer)).why == "the server has no such state"
 
         run_with_actor(scenario)
 

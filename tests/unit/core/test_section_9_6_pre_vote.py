@@ -357,7 +357,7 @@ class TestWithoutCheckQuorum:
 
 
 class TestSteppingDownOnRequest:
-    """A leader whose application is away can commit, but answer nobody."""
+    """A leader whose server is away can commit, but answer nobody."""
 
     def request(self, peer: Peer, hold_off_ms: int = 3_000) -> list[object]:
         return list(peer.do(StepDownRequested(now_ms=peer.now_ms, why="no application", hold_off_ms=hold_off_ms)))

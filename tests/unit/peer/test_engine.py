@@ -145,7 +145,7 @@ class TestAnApplicationThatFellBehind:
         bench.engine.tick()
         assert len(bench.ports.asked) == 1
         bench.engine.server_gone()
-        assert bench.ports.ended == [(1, NotSaved(why="the application went away"))]
+        assert bench.ports.ended == [(1, NotSaved(why="the server went away"))]
 
 
 class TestTakingASnapshot:

@@ -55,7 +55,7 @@ def test_a_leader_stays_if_no_members_disk_makes_progress() -> None:
 def test_a_leader_steps_down_if_its_application_is_absent_too_long() -> None:
     monitored = MonitoredLeader()
     assert monitored.leader_health.why_not(monitored.state, ABSENT_MS_MAX, LATE_MS) is None
-    assert monitored.leader_health.why_not(monitored.state, ABSENT_MS_MAX + 1, LATE_MS) == "its application is away"
+    assert monitored.leader_health.why_not(monitored.state, ABSENT_MS_MAX + 1, LATE_MS) == "its server is away"
 
 
 def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
@@ -65,8 +65,7 @@ def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
     monitored.state.leading.since_ms = LATE_MS
     assert monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX) is None
     assert (
-        monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX + 1)
-        == "its application is away"
+        monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX + 1) == "its server is away"
     )
 
 

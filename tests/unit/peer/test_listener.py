@@ -46,7 +46,7 @@ ATTACH = application_messages.ATTACH.encode(
 )
 ANSWER = Applied(applied_index=LogIndex(1), state_hash=bytes(16), hash_points=())
 APPLIED = application_messages.APPLY_ANSWER.encode(ANSWER)
-THREADS = {"application listener", "application link"}
+THREADS = {"server listener", "server link"}
 
 
 def call(first_index: int, *commands: bytes) -> ApplyCall:
@@ -417,7 +417,7 @@ class TestStartAndClose:
 
     def test_close_ends_every_connection_and_leaves_no_thread(self, harness: Harness) -> None:
         clients_and_links = [harness.attach() for _ in range(2)]
-        assert sorted(threads()) == ["application link", "application link", "application listener"]
+        assert sorted(threads()) == ["server link", "server link", "server listener"]
         harness.listener.close(LONG_S)
         assert threads() == []
         assert sorted(map(id, harness.host.gone)) == sorted(id(link) for _, link in clients_and_links)

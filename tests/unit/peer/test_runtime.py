@@ -363,7 +363,7 @@ def save(peer: Peer, known: int) -> int:
 
 
 def read_through(peer: Peer, restore: application_messages.Restore) -> Iterator[memoryview]:
-    """The peer's snapshot, as its application reads it."""
+    """The peer's snapshot, as its server reads it."""
     offset, ends = 0, False
     while not ends:
         request = SliceRequest(

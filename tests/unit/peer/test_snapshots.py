@@ -131,7 +131,7 @@ class TestExplicitRequests:
         bench.filed(FileStep.ENDED)
         assert [number for number, _ in bench.ports.ended] == [7, 8]
         why = {"rejected": "it cannot", "file": "no space"}
-        expected = NotSaved(why=why.get(end, "the application went away"))
+        expected = NotSaved(why=why.get(end, "the server went away"))
         assert [answer for _, answer in bench.ports.ended] == [expected, expected]
 
     def test_a_request_fails_without_an_application(self) -> None:

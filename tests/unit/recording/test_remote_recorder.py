@@ -378,3 +378,9 @@ def test_a_recorder_that_dies_in_mid_call_fails_neither_a_client_nor_a_shutdown(
     monkeypatch.setattr(ray, "kill", Mock())
     assert recorder.stop_recorder("g") is None
     assert (caplog.messages, notes) == (["store=g has ended early"], {})
+
+    notes["g"] = Mock(directory="/runs/g", node="10.0.0.1")
+    monkeypatch.setattr(recorder, "get", Mock(side_effect=GetTimeoutError()))
+    with pytest.raises(GetTimeoutError):
+        recorder.stop_recorder("g")
+    assert caplog.messages[-1] == "store=g could not complete its run in /runs/g on node 10.0.0.1"

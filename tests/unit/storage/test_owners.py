@@ -153,6 +153,17 @@ def test_another_users_volume_takes_no_data(volume: Path, use: str) -> None:
     assert_rejected(use, volume / "data", unchanged=volume)
 
 
+def test_the_advised_record_dir_is_the_writers_own(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    as_other_user("mkdir data", shared)
+    monkeypatch.setenv("HOME", str(shared.parent / "ours"))
+    with pytest.raises(ConfigError) as raised:
+        make_run_directory(str(shared / "data"), GROUP)
+    advised = str(raised.value).partition("such as ")[2].strip("'")
+    assert make_run_directory(advised, GROUP).parent == shared.parent / "ours" / "runs"
+    with pytest.raises(ConfigError, match="a home that does not exist"):
+        simulate(1, record_dir="~no-such-user/runs")
+
+
 def test_a_folder_in_another_users_home_gets_a_durable_name(volume: Path) -> None:
     synced = []
 
