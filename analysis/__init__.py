@@ -14,6 +14,7 @@ The names, by purpose:
 
 - Load: `load_run` returns a `Run`; `concat` joins runs; `detail` reads a JSON column.
 - Latency and throughput: `summary`, `percentiles`, `rate`, `ecdf`, `phases`, `compare`.
+- Why it was slow: `explain`, `plot_breakdown`.
 - Outages: `unavailability`, `leader_gaps`, `elections`.
 - Replication: `replication_lag`, `rpc_latency`, `batch_sizes`.
 - Durable actors: `call_times`, `attribute_writes`, `actor_crashes`.
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from raft_actors.analysis.plots.actors import plot_actor_crashes as plot_actor_crashes
     from raft_actors.analysis.plots.actors import plot_attribute_writes as plot_attribute_writes
     from raft_actors.analysis.plots.actors import plot_call_times as plot_call_times
+    from raft_actors.analysis.plots.breakdown import plot_breakdown as plot_breakdown
     from raft_actors.analysis.plots.figures import overview as overview
     from raft_actors.analysis.plots.figures import plot_lag as plot_lag
     from raft_actors.analysis.plots.figures import plot_latency as plot_latency
@@ -76,6 +78,7 @@ if TYPE_CHECKING:
     from raft_actors.analysis.stats.comparison import compare as compare
     from raft_actors.analysis.stats.outages import leader_gaps as leader_gaps
     from raft_actors.analysis.stats.outages import unavailability as unavailability
+    from raft_actors.analysis.stats.parts import explain as explain
     from raft_actors.analysis.stats.replication import batch_sizes as batch_sizes
     from raft_actors.analysis.stats.replication import elections as elections
     from raft_actors.analysis.stats.replication import replication_lag as replication_lag

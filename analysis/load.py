@@ -1,8 +1,8 @@
 """Loads a recorded run from its directory into pandas dataframes (*frames*), and validates them.
 
 A *run* is what a store records if it is started with `record_dir`: one table each for operations, events, faults,
-RPCs, samples, and the calls and commits of durable actors (raft_actors/recording/schema.py). A table is stored as JSON
-lines, until `close_run` converts it to parquet.
+RPCs, samples, logs, and the calls and commits of durable actors (raft_actors/recording/schema.py). A table is stored as
+JSON lines, until `close_run` converts it to parquet.
 An interrupted run loads as far as it goes, and says so in its `meta`.
 """
 

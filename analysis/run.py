@@ -1,8 +1,8 @@
-"""`Run`: a store's recorded activity as seven pandas dataframes, plus metadata. `load_run` returns it.
+"""`Run`: a store's recorded activity as eight pandas dataframes, plus metadata. `load_run` returns it.
 
 The frames hold the clients' operations, the members' events, the injected faults, the RPCs, periodic samples of
-each member, and the calls and commits of durable actors. The statistics are in stats/, beginning with the latencies in
-summary.py. This file only works out whether the recording is incomplete (its *gaps*).
+each member, the changes of its log, and the calls and commits of durable actors. The statistics are in stats/,
+beginning with summary.py. This file only works out whether the recording is incomplete (its *gaps*).
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class Run:
     events: pd.DataFrame
     faults: pd.DataFrame
     samples: pd.DataFrame
+    logs: pd.DataFrame
     calls: pd.DataFrame
     commits: pd.DataFrame
     meta: dict[str, Any]
@@ -97,6 +98,7 @@ class Run:
             "faults": "kind",
             "samples": "member",
             "rpcs": "method",
+            "logs": "kind",
             "calls": "outcome",
             "commits": "class_name",
         }.items():

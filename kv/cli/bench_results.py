@@ -87,7 +87,7 @@ def analyse_seed(experiment: Experiment, recorded: Recorded, seed: int, command:
     if isinstance(experiment, LeaderKills):
         plotted = analysis.unavailability(run)
     else:
-        unused = {name: getattr(run, name)[:0].copy() for name in ("rpcs", "events", "samples")}
+        unused = {name: getattr(run, name)[:0].copy() for name in ("rpcs", "events", "samples", "logs")}
         plotted = replace(run, ops=run.ops[list(PLOTTED)], **unused)
     warnings += [*wording.warning_lines(table), *(f"Warning: {sentence}." for sentence in run.gaps)]
     verdict = analysis.check_run(run)

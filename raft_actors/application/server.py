@@ -36,7 +36,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.application.applier import ApplicationStopped, Applier
 from raft_actors.application.flushes import HOLD_MS, Flushes
@@ -45,6 +45,7 @@ from raft_actors.application.ports import Cancellable, FutureLike, LinkToPeer, S
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
+from raft_actors.application.slow_attempts import SlowAttempts
 from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.application.snapshot_sender import SliceReceiver
 from raft_actors.application.versions import versions_of
@@ -59,6 +60,8 @@ from raft_actors.protocol.batches import Unreadable
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
+    AttemptKey,
+    Done,
     Query,
     QueryAnswer,
     Unknown,
@@ -71,8 +74,6 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.rejections import MachineStopped
 from raft_actors.retry import Backoff
 from raft_actors.sockets.client_listener import Method, Reply
-
-T = TypeVar("T")
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
@@ -152,6 +153,9 @@ class Server:
         read."""
         self._restore_backoff = Backoff(*RESTORE_RETRY_S)
         self.times = {"submit": RequestTimes(), "query": RequestTimes(), "lease_read": RequestTimes()}
+        self._slow_attempts = SlowAttempts()
+        self._apply_began_s = 0.0
+        """When the latest call of `apply_entries` began."""
         self._is_gathering = False
         """True within `together`, which holds proposals back until its end."""
 
@@ -350,6 +354,7 @@ class Server:
             return application_messages.WrongEpoch()
         if applier.stopped is not None:
             return applier.stopped
+        self._apply_began_s = self._ports.now_s()
         try:
             return applier.apply(request, is_time_up)
         except ApplicationStopped as stopped:
@@ -452,7 +457,8 @@ class Server:
             self._count_malformed(malformed)
             reply(ANSWER.encode(Unreadable()))
             return
-        ticket = self._ticket(self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count))
+        answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt.key)
+        ticket = self._ticket(lambda outcome: answer(outcome, self._apply_began_s))
         try:
             if self.applier is None:
                 self._ended.add(attempt.key)
@@ -484,7 +490,7 @@ class Server:
 
         def on_read_index(verdict: application_messages.ReadAnswer | None) -> None:
             if isinstance(verdict, application_messages.ReadAt):
-                self._read(request.requests, verdict.index, deadline_ms, answer)
+                self._read(request.requests, verdict.index, deadline_ms, partial(answer, ready_s=self._ports.now_s()))
             else:
                 reply(QUERY_ANSWER.encode(verdict or NO_READ_INDEX))
 
@@ -552,14 +558,21 @@ class Server:
             self._waits.end(ticket, NO_STATE)
         self._deliver()
 
-    def _answerer(self, reply: Reply, codec: Codec[T], times: RequestTimes, count: int) -> Callable[[T], None]:
-        """Returns the callback that ends a call of `count` operations, which begins now."""
+    def _answerer(
+        self, reply: Reply, codec: Codec[Any], times: RequestTimes, count: int, attempt: AttemptKey | None = None
+    ) -> Callable[..., None]:
+        """Returns the callback that ends a call of `count` operations, which begins now. Its `ready_s` is when the
+        server got the committed entry or the read index, if the call has waited for one."""
         began_s = self._ports.now_s()
 
-        def answer(outcome: T) -> None:
-            times.add(self._ports.now_s() - began_s, count)
+        def answer(outcome: object, ready_s: float = began_s) -> None:
+            took_s, wait_s = self._ports.now_s() - began_s, max(0, ready_s - began_s)
+            times.add(took_s, count)
             try:
-                reply(codec.encode(from_cluster(self._cluster_id, outcome)))
+                outcome = from_cluster(self._cluster_id, outcome, wait_s, took_s - wait_s)
+                if attempt is not None and isinstance(outcome, Done):
+                    outcome = self._slow_attempts.note(attempt, outcome)
+                reply(codec.encode(outcome))
             except Exception as bug:  # the callers that are answered after this one must not suffer from it
                 self._failures.record(ANSWERING, bug)
                 reply(None)

@@ -51,7 +51,8 @@ from raft_actors.client.operation import (
 )
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import DISTANT_CALLS, WORK_MS, Route, ServerPace, TimeoutEstimator
-from raft_actors.core.types import MemberId, Term
+from raft_actors.client.timing import Searches, Timing, with_search_begun, with_search_ended
+from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import (
     ClientId,
@@ -106,11 +107,21 @@ into groups, and the client encodes one group's batch while the members process 
 class Batcher:
     """The operations of one client. Used by one thread at a time."""
 
-    def __init__(self, limits: ClientLimits, rng: random.Random, draw_client_id: Callable[[], ClientId]) -> None:
-        """`draw_client_id` returns a globally unique id for each new session."""
+    def __init__(
+        self,
+        limits: ClientLimits,
+        rng: random.Random,
+        draw_client_id: Callable[[], ClientId],
+        now_ns: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """`draw_client_id` returns a globally unique id for each new session. `now_ns` is read only for the reports
+        of ended operations (timing.py)."""
+        self._now_ns = now_ns
         self._limits = limits
         self._draw_client_id = draw_client_id
         self._session = ClientSession(draw_client_id())
+        self._batch_id_base = int.from_bytes(self._session.client_id[:6])
+        """A random offset, which tells this batcher's batches from those of other processes in a recorded run."""
         self._session_used_ms: int | None = None
         """When a batch of commands was last sent; None if none was sent since the start, or since the session was
         reset."""
@@ -141,6 +152,7 @@ class Batcher:
         """When `next_calls` was last called."""
         self._seeks_leader = False
         """Whether any work was waiting for a leader when `next_calls` was last called."""
+        self._searches: Searches = ()
         self._uploading: Uploading | None = None
         """The latest answer to a flush, if it was `Uploading`. If a flush times out, even an unsent one, its error
         names the cause from this answer."""
@@ -344,6 +356,7 @@ class Batcher:
             batch = self._new_batch(operation.kind, self._pending[operation.kind].take_batch(1))
             call = self._call(operation.kind, last.member_id, batch, last.began_ms)
             call.is_direct, last.call_number = True, call.number
+            call.sent_ns = batch.first_sent_ns = last.sent_ns
         return operation
 
     # -- calls ----------------------------------------------------------------------------------------------------
@@ -355,7 +368,10 @@ class Batcher:
         needs_session = self._has_commands or self._owes_barrier_write(now_ms)
         if needs_session and not self._session_is_ready(now_ms):
             self._route.leader = None  # one read finds both the leader and an applied index
+        was_seeking = self._seeks_leader
         self._seeks_leader = self._route.leader is None and (needs_session or self._has_reads_for_leader)
+        if self._seeks_leader != was_seeking:
+            self._searches = (with_search_ended if was_seeking else with_search_begun)(self._searches, self._now_ns())
         if self._seeks_leader:
             begun += self._ask_who_leads(now_ms, least_ms=0 if self._operations else self._limits.probe_ms)
         for kind in SENDING_ORDER:
@@ -522,8 +538,11 @@ class Batcher:
             timeout_ms=timeout_ms,
             patient_until_ms=now_ms + timeout_ms,
             overdue_at_ms=now_ms + max(listen_ms + self._limits.attempt_ms, pace.patience_ms),
+            sent_ns=self._now_ns(),
         )
         if batch is not None:
+            if not batch.can_still_happen:  # a rejected attempt was not lost
+                batch.first_sent_ns = call.sent_ns
             batch.attempts += 1
             batch.attempts_in_session += 1
             batch.tried.add(member_id)
@@ -708,7 +727,7 @@ class Batcher:
             batch.session.answered()
         rest = batch.operations[len(results) :]  # a server may answer only the first queries of a batch
         ended = self._check_generations(batch, results, answer.cluster_id)
-        self._end(ended, batch, server=call.member_id, term=answer.term if isinstance(answer, Done) else None)
+        self._end(ended, batch, call, answer)
         self._finish(batch)
         if rest := [operation for operation in rest if operation.number in self._operations]:
             self._pending[call.kind].retry(self._new_batch(call.kind, rest))
@@ -822,18 +841,41 @@ class Batcher:
         self,
         results: Iterable[tuple[Operation, Result]],
         batch: PendingBatch | None,
-        *,
-        server: MemberId | None = None,
-        term: Term | None = None,
+        call: ServerCall | None = None,
+        answer: Done | QueryDone | None = None,
     ) -> None:
-        """Record the outcomes of these operations of one batch, skipping any that have already ended."""
+        """Record the outcomes of these operations of one batch, skipping any that have already ended. If the
+        batch has succeeded, `call` is the attempt that got the `answer`."""
         ended = {each: result for each, result in results if self._operations.pop(each.number, None) is not None}
         for operation in ended:
             operation.batch = None  # the reference cycle would keep the batch's bytes until a garbage collection
         if ended:
-            attempts = 0 if batch is None else batch.attempts
-            report = OperationReport(attempts=attempts, server=server, leader=self._route.leader, term=term)
+            report = OperationReport(
+                attempts=0 if batch is None else batch.attempts,
+                server=None if call is None else call.member_id,
+                leader=self._route.leader,
+                term=answer.term if isinstance(answer, Done) else None,
+                timing=self._timing(next(iter(ended)).kind, batch, call, answer),
+            )
             self._ended.append(EndedOperations(ended, report))
+
+    def _timing(
+        self, kind: OperationKind, batch: PendingBatch | None, call: ServerCall | None, answer: Done | QueryDone | None
+    ) -> Timing | None:
+        if kind is OperationKind.FLUSH:  # it waits for the bucket, in many calls
+            return None
+        if call is None and batch is not None:
+            call = next(reversed(batch.open.values()), None)
+        sent_ns = self._now_ns() if call is None else call.sent_ns
+        ahead = self._pending[kind].newest_batch if batch is None else batch.ahead
+        return Timing(
+            first_sent_ns=batch.first_sent_ns if batch is not None and (call or batch.unknown) else sent_ns,
+            sent_ns=sent_ns,
+            answer=answer,
+            searches=() if kind is OperationKind.STALE else self._searches,
+            batch=None if batch is None else self._batch_id_base + batch.number,
+            batch_ahead=None if ahead is None else self._batch_id_base + ahead,
+        )
 
     def _give_up(self, batch: PendingBatch, now_ms: int) -> None:
         """Stop retrying the batch. If a late duplicate of the batch could still be applied, schedule a barrier write to

@@ -27,6 +27,7 @@ from typing import Final
 
 from raft_actors.client import outcomes
 from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, PendingBatch
+from raft_actors.client.timing import Timing
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.batches import Batch, ClientId, encode_batch
 from raft_actors.protocol.client_messages import Done, QueryDone
@@ -61,6 +62,8 @@ class DirectAttempt(FastPathState):
     """The call's number in the batcher, once the batcher has taken the attempt over. Only the sender thread uses it."""
     ended: EndedOperations | None = None
     """The result, once the caller has read a success."""
+    sent_ns = 0
+    """When the caller began to send, for a recorded run."""
 
     def __init__(self, sequence: int, operation: Operation, member_id: MemberId) -> None:
         super().__init__(sequence)
@@ -148,7 +151,8 @@ class FastPath:
         if kind is not OperationKind.STALE:
             self.served_ms = attempt.began_ms
         term = answer.term if isinstance(answer, Done) else None
-        report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term)
+        timing = Timing(attempt.sent_ns, attempt.sent_ns, answer)
+        report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term, timing=timing)
         attempt.ended = EndedOperations({attempt.operation: results[0]}, report)
         next_sequence = attempt.sequence + 1 if kind.is_command else attempt.sequence
         return attempt.ended if self._advance(attempt, FastPathState(next_sequence)) else None

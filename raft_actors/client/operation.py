@@ -33,6 +33,7 @@ from enum import StrEnum
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raft_actors.client.generations import SameGeneration
+from raft_actors.client.timing import Timing
 from raft_actors.core.types import LogIndex, MemberId, Term, WriteClass
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import Batch, ClientId
@@ -369,6 +370,10 @@ class PendingBatch:
     flush_index: LogIndex = LogIndex(0)
     """The log index that a batch of flushes waits for; 0 until a leader has reported that index."""
     ended: bool = False
+    ahead: int | None = None
+    """The number of the batch that this one may have waited for."""
+    first_sent_ns: int = 0
+    """When the first attempt left that was not rejected. This field and `ahead` are only recorded (timing.py)."""
 
     @property
     def write_class(self) -> WriteClass:
@@ -417,6 +422,8 @@ class ServerCall:
     """Whether the call has been taken as a sign of loss (`ServerPace.miss`)."""
     is_direct: bool = False
     """Whether the caller makes this call on the fast path (direct.py). Such a call never gets a late answer."""
+    sent_ns: int = 0
+    """A finer `began_ms`, which is only recorded."""
 
     @property
     def is_overtaken(self) -> bool:
@@ -443,6 +450,8 @@ class OperationReport:
     """The member that the client considered the leader when the operation ended."""
     term: Term | None
     """For a command that was applied, the term of its log entry."""
+    timing: Timing | None = field(default=None, compare=False)
+    """None for a flush, and for an operation that the batcher never got."""
 
 
 @dataclass(frozen=True, slots=True)

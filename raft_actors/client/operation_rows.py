@@ -141,7 +141,7 @@ class Records:
             "t_invoke": t_invoke,
             **asked(),
         }
-        return partial(self._ended, row, measure)
+        return partial(self._ended, row, measure, self._runtime.now_ns())
 
     def _overdue_ns(self, due_ns: int) -> int:
         """Raises `ConfigError` for a time in the client's future, which `due_at` has checked by another clock."""
@@ -153,7 +153,7 @@ class Records:
             )
         return max(0, overdue_ns)
 
-    def _ended(self, row: Row, measure: Measure, result: Result, report: OperationReport) -> None:
+    def _ended(self, row: Row, measure: Measure, invoked_ns: int, result: Result, report: OperationReport) -> None:
         t_return = self.recorder.now_ns()  # first, so that the cost of recording does not count as latency
         status, error = "ok", None
         try:
@@ -172,4 +172,6 @@ class Records:
             "error": error,
             **columns,
         }
+        if report.timing is not None:
+            row |= report.timing.columns(invoked_ns)
         self.recorder.record("ops", row)

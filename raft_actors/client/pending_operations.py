@@ -91,6 +91,9 @@ class PendingOperations:
         """Batches that need a retry."""
         self.take_again_ms = 0
         """When to call `take_batch` again, after it has given no batch but has left operations unread."""
+        self.newest_batch: int | None = None
+        self._releasing_batch: int | None = None
+        """The numbers of the newest batch, and of a batch that has released held writes since then."""
         self._limits = limits
         self.expected_count = 0
         self.expected_until_ms = 0
@@ -132,7 +135,9 @@ class PendingOperations:
             self.again.sort(key=lambda each: each.number)
 
     def track(self, batch: PendingBatch) -> None:
-        """Hold back the later writes of a new batch's keys, until `forget`."""
+        """Hold back the later writes of a new batch's keys, until `forget`. Notes which batch it has waited for."""
+        batch.ahead = self._releasing_batch or self.newest_batch
+        self.newest_batch, self._releasing_batch = batch.number, None
         if self.kind is OperationKind.COMMAND:
             self._unfinished_keys.add(batch.operations)
 
@@ -142,6 +147,7 @@ class PendingOperations:
             self.again.remove(batch)
         self._unfinished_keys.remove(batch.operations)
         if self._held and any(map(self._held_keys.overlaps, batch.operations)):
+            self._releasing_batch = batch.number
             self._release_held()
 
     def remove(self, operation: Operation) -> None:

@@ -247,7 +247,7 @@ class GroupClient:
         self._limits = limits or ClientLimits()
         self.runtime: Final = runtime
         rng = random.Random(runtime.rng.getrandbits(64))
-        self._batcher = Batcher(self._limits, rng, partial(_draw_client_id, runtime))
+        self._batcher = Batcher(self._limits, rng, partial(_draw_client_id, runtime), runtime.now_ns)
         self._inbox: deque[_Message] = deque()
         self._waking_loops: set[asyncio.AbstractEventLoop] = set()
         """Event loops that will wake the sender after their current iteration, so that its operations share a batch."""
@@ -408,6 +408,7 @@ class GroupClient:
         operation = attempt.operation
         answer: bytes | NotSent | None = None
         try:
+            attempt.sent_ns = self.runtime.now_ns()
             if attempt.try_acquire():  # else a revocation came first: ending (c)
                 answer = self._exchange(fast_path, attempt, timeout_s)
             if isinstance(answer, bytes) and (ended := fast_path.give_back(attempt, answer)) is not None:

@@ -126,6 +126,7 @@ class RunRecorder:
         self._open_faults = OpenFaults()
         self._closing = threading.Lock()
         self._stop = threading.Event()
+        self._try_to_collect()  # a member records only after a first fetch, and the first operations need its rows
         self._thread = threading.Thread(target=self._collect_for_ever, name="collect", daemon=True)
         self._thread.start()
 

@@ -223,7 +223,9 @@ class RayPeer(Peer):
         retried = Failures(f"store={options.group} member={options.member_id}")
         records = CallRecords(options.member_id, self._rows, options.config.rpc_deadline_ms)
         environment = NodeEnvironment(options, records, retried)
-        super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
+        super().__init__(
+            options, environment, retried=retried, node=ray.util.get_node_ip_address(), recorder=self._rows
+        )
         address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
         self._listener = ServerListener(address, self.running, retried)
 

@@ -37,6 +37,7 @@ from raft_actors.peer.delivery.state_hash import HashReport, HashWatch
 from raft_actors.peer.disk.capacity import Capacity
 from raft_actors.peer.disk.shrinking import ShrinkPolicy
 from raft_actors.peer.environment import Ports
+from raft_actors.peer.log_rows import LogRecords
 from raft_actors.peer.membership import Invitations, standing_in
 from raft_actors.peer.replays import ClosedLog, ReplayGuard, opened_log
 from raft_actors.peer.replication.leadership import INTERNAL_REQUEST_ID, ElectionTimer, LeaderHealth, Successor
@@ -46,6 +47,7 @@ from raft_actors.peer.snapshots.files import FileOrderResult
 from raft_actors.peer.snapshots.manager import SnapshotManager
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.codec import TEXT_CHARS_MAX
+from raft_actors.recording.recorder import NullRecorder, Recorder
 from raft_actors.storage.interface import DiskUsage
 
 PENDING_CALLS_MAX = 64
@@ -86,11 +88,13 @@ class PeerEngine:
         archive_uri: str | None = None,
         is_pending: bool = False,
         has_user_class: bool = False,
+        recorder: Recorder | None = None,
     ) -> None:
         """`node`: this member's address, for messages. `check_every_event`: check the state's invariants after every
         event, not just once a second. `archive_uri`: the path of the group's archive, if it has one. `is_pending`: this
         member does not know yet that its generation is restorable from that archive. `has_user_class`: the state
-        machine is a user's class, whose code may have changed since the log was written."""
+        machine is a user's class, whose code may have changed since the log was written. `recorder` gets the changes
+        of the log."""
         self.state = state
         self.genesis = genesis
         self.dropped: Counter[str] = Counter()
@@ -135,6 +139,8 @@ class PeerEngine:
         if self.archive is not None and self.opened_log is not None:  # the last shutdown may have failed to upload it
             self.archive.wanted_snapshot_index = self.opened_log.snapshot_index
         step(state, events.PeerStarted(now_ms=now_ms, drops_covered=has_user_class))  # has no effects
+        self._log_records = LogRecords(state, recorder or NullRecorder())
+        self._log_records.begin_step()  # lists what the disk has kept
         self.election_timer.restart(state.timer_id, now_ms)
         ports.timers_changed()
 
@@ -163,7 +169,11 @@ class PeerEngine:
         self._events_to_step.append(event)
         while self._events_to_step:
             next_event = self._events_to_step.popleft()
-            for effect in step(self.state, next_event):
+            is_recorded = self._log_records.begin_step()
+            caused = step(self.state, next_event)
+            if is_recorded:
+                self._log_records.end_step(next_event, caused)
+            for effect in caused:
                 self._perform(effect)
             if isinstance(next_event, events.Durable):
                 self._send_released(self._outbox.durable(next_event.seq))

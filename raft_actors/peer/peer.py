@@ -74,6 +74,7 @@ from raft_actors.protocol.batches import as_bytes
 from raft_actors.protocol.entries import CodecError, decode_genesis
 from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
+from raft_actors.recording.recorder import Recorder
 from raft_actors.retry import Backoff
 from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
@@ -104,9 +105,11 @@ class Peer:
         rng: random.Random | None = None,
         retried: Failures | None = None,
         node: str = "localhost",
+        recorder: Recorder | None = None,
     ) -> None:
         """`retried` has the exceptions that the retry loops of this process survive; `describe` reports them. `node`:
-        the address of this member's node, for messages."""
+        the address of this member's node, for messages. `recorder` gets the changes of the log."""
+        self._recorder = recorder
         self._node = node
         self._options = options
         self._environment = environment
@@ -270,6 +273,7 @@ class Peer:
                 archive_uri=None if archive is None else archive.uri(self._options.group),
                 is_pending=is_pending,
                 has_user_class=self._options.has_user_class,
+                recorder=self._recorder,
             )
             if engine.archive is not None and self._superseded is not None:
                 engine.archive.supersede(self._superseded)

@@ -14,7 +14,7 @@ client knows that a batch was not applied only if all its attempts were definite
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from struct import Struct
 from typing import Final, Literal, TypeAlias, TypeVar, get_args
 
@@ -43,7 +43,7 @@ from raft_actors.protocol.rejections import (
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 6
+PROTOCOL_VERSION: Final = 7
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
 _QUERY: Final = Struct("<BIB")
@@ -84,6 +84,16 @@ class Attempt:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SlowAttempt:
+    """An earlier attempt at a batch, which was applied and took longer than the answered one. The fields are those of
+    its own `Done`."""
+
+    index: LogIndex
+    wait_us: int
+    apply_us: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Done:
     """The batch was applied once. `index` and `term` name the entry that gave this answer, which may be a retry's."""
 
@@ -94,6 +104,12 @@ class Done:
     cluster_id: bytes = b""
     """The id of the cluster that answers, which a restore changes (client/generations.py). The server fills it in with
     `from_cluster`."""
+    wait_us: int = field(default=0, compare=False)
+    """Microseconds from the attempt's arrival until the server had its committed entry."""
+    apply_us: int = field(default=0, compare=False)
+    """Microseconds from then until this answer."""
+    earlier: SlowAttempt | None = field(default=None, compare=False)
+    """Only a recorded run uses this field and the two durations."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,6 +173,10 @@ class QueryDone:
     """The applied index of the state that answered. A client may open a session with it."""
     cluster_id: bytes = b""
     """The id of the cluster that answers, as in `Done`."""
+    wait_us: int = field(default=0, compare=False)
+    """Microseconds from the query's arrival until the server had the read index; 0 if it did not have to ask."""
+    apply_us: int = field(default=0, compare=False)
+    """Microseconds from then until this answer."""
 
 
 Answer: TypeAlias = (
@@ -194,10 +214,10 @@ ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
 
 
-def from_cluster(cluster_id: bytes | None, answer: T) -> T:
-    """Returns the answer as a server sends it: a success names the server's cluster."""
+def from_cluster(cluster_id: bytes | None, answer: T, wait_s: float = 0, apply_s: float = 0) -> T:
+    """Returns the answer as a server sends it: a success names the server's cluster, and its time there."""
     if cluster_id is not None and isinstance(answer, Done | QueryDone):
-        return replace(answer, cluster_id=cluster_id)
+        return replace(answer, cluster_id=cluster_id, wait_us=round(wait_s * 1e6), apply_us=round(apply_s * 1e6))
     return answer
 
 

@@ -41,6 +41,8 @@ STALL: Final = "stall"
 STALL_MS_MIN: Final = 250
 """Shorter stalls are not recorded. One of this length delays over 1 % of a step of 20 s, and so decides its p99."""
 STALLS_SINCE_FORMAT: Final = 14
+PARTS_SINCE_FORMAT: Final = 15
+"""The first format with the frame `logs`, and with the columns of `ops` that `analysis.explain` needs."""
 SETUP_CLIENT: Final = "bench-setup"
 """The `client` that loads the keys of a fault experiment, and reads them back. Its operations are in no step."""
 STEP_START: Final = "step_start"
@@ -131,6 +133,7 @@ _text: Final = partial(Column, kind=ColumnType.TEXT)
 _details: Final = partial(Column, kind=ColumnType.DETAILS)
 _number: Final = partial(Column, kind=ColumnType.FLOAT)
 _count: Final = partial(Column, kind=ColumnType.NULLABLE_INT)
+_for_parts: Final = partial(_count, since_format=PARTS_SINCE_FORMAT)
 _flag: Final = partial(Column, kind=ColumnType.FLAG)
 _time: Final = partial(Column, kind=ColumnType.INT, unit="ns", required=True)
 _time_or_null: Final = partial(Column, kind=ColumnType.NULLABLE_INT, unit="ns")
@@ -217,6 +220,14 @@ OPS: Final = FrameSchema(
             values=("granted", "waiting", "rejected", "empty", "added", "duplicate", "released", "gone"),
             since_format=12,
         ),
+        _for_parts("batch", "identifies the operations that were sent together; null if its caller sent it alone"),
+        _for_parts("batch_ahead", "the batch behind which it was queued, if it was"),
+        _for_parts("log_index", "the log entry of a write's answered attempt, or of a slower earlier one"),
+        _for_parts("queued_us", "until the first attempt that was not rejected, without `seeking_us`", "µs"),
+        _for_parts("seeking_us", "looking for the leader, before the answered or last open attempt", "µs"),
+        _for_parts("lost_us", "the rest of the time before that attempt", "µs"),
+        _for_parts("server_wait_us", "in the server, until it had the committed entry, or the read index", "µs"),
+        _for_parts("apply_us", "in the server, from then until the answer", "µs"),
     ),
 )
 
@@ -291,6 +302,30 @@ SAMPLES: Final = FrameSchema(
     ),
 )
 
+LOGS: Final = FrameSchema(
+    name="logs",
+    meaning="one row per change of a member's log, for a range of entries",
+    clock="t_change",
+    columns=(
+        _time("t_change", "when it happened", row_name="time"),
+        _member("member", "whose log", required=True),
+        Column(
+            "kind",
+            "truncated: dropped for a leader's entries; compacted: dropped for a snapshot; listed: the whole log, "
+            "whose terms follow as held",
+            required=True,
+            values=("appended", "synced", "committed", "truncated", "compacted", "listed", "held"),
+        ),
+        _count("first_index", "the first entry of the range", required=True),
+        _count("last_index", "its last entry", required=True),
+        _count("term", "the term of these entries; null if truncated, compacted or listed"),
+        _member("decided_by", "of a leader's commit, the member whose sync completed the majority"),
+        _count("call_us", "if that is a follower, the time of the call that it answered", "µs"),
+        _count("synced_index", "of a listed log, the last entry that is on disk"),
+        _count("commit_index", "of a listed log, the last entry that is known to be committed"),
+    ),
+)
+
 CALL_PHASES: Final = ("wait_ms", "run_ms", "pickle_ms", "commit_ms")
 ATTRIBUTES_MAX: Final = 16
 _ACTOR_KEY: Final = Column("key", "the durable actor's key", required=True)
@@ -352,7 +387,7 @@ COMMITS: Final = FrameSchema(
 )
 
 FRAMES: Final[Mapping[str, FrameSchema]] = {
-    frame.name: frame for frame in (OPS, RPCS, EVENTS, FAULTS, SAMPLES, COMMITS, CALLS)
+    frame.name: frame for frame in (OPS, RPCS, EVENTS, FAULTS, SAMPLES, LOGS, COMMITS, CALLS)
 }
 """Every frame of a run by its name, which is also the stem of its file."""
 

@@ -12,6 +12,7 @@ from raft_actors.core.types import LogIndex, MemberId, RequestId, RpcId
 from raft_actors.peer.snapshots.files import FileOrder, FileOrderResult
 from raft_actors.protocol.application_messages import ReadAnswer
 from raft_actors.recording.calls import CallEnded
+from raft_actors.recording.recorder import Recorder
 from raft_actors.storage.interface import Recovered
 
 ProcessKind: TypeAlias = Literal["peer", "server"]
@@ -60,6 +61,11 @@ class Observer:
 
     An observer learns of a write or a message before the member's engine does.
     """
+
+    @property
+    def recorder(self) -> Recorder | None:
+        """Takes the rows that the members' engines record themselves."""
+        return None
 
     # -- processes ----------------------------------------------------------------------------------------------------
 

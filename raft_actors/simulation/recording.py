@@ -26,7 +26,7 @@ from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallEnded, CallRecords
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_rows
-from raft_actors.recording.recorder import RowBuffer
+from raft_actors.recording.recorder import Recorder, RowBuffer
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
 from raft_actors.simulation.observer import Observer, ProcessKind, ignore_outcome
@@ -108,6 +108,10 @@ class SimulationRecorder(Observer):
         """Does nothing: no client's process ends before the simulation."""
 
     # -- the members' `Observer` --------------------------------------------------------------------------------------
+
+    @property
+    def recorder(self) -> Recorder:
+        return self
 
     def process_started(self, member: MemberId, process: ProcessKind) -> None:
         if process == "peer":

@@ -32,6 +32,7 @@ from tests.benchmarks.archiving import local_s3, run_archive, run_day
 from tests.benchmarks.busy import run_busy
 from tests.benchmarks.capacity import tables as capacity_tables
 from tests.benchmarks.capacity.comparison import run_capacity
+from tests.benchmarks.causes import run_explain_cost, run_on_ray, run_simulated
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.durable.comparison import (
     GOALS,
@@ -172,6 +173,31 @@ def analysis(base: str | None, turns: int, operations: int, ten_million: bool) -
         figures = run_large_runs(trees, operations, turns, _say)
     click.echo(_text(list(target_rows(figures, reached))))
     click.echo(f"\nCPU time. {operations:,} puts and gets; the other runs have {operations // 3:,} operations.")
+
+
+@main.command(cls=Question)
+@click.option("--members", multiple=True, default=(3, 5), show_default=True, type=click.IntRange(3), help="Repeatable.")
+@click.option("--seed", default=1000, show_default=True, help="The first seed.")
+@click.option("--seeds", default=3, show_default=True, type=click.IntRange(1))
+@click.option("--seconds", default=3.0, show_default=True, type=click.FloatRange(1), help="Of each fault.")
+@click.option("--on-ray", is_flag=True, help="One caller on Ray, instead of the simulation.")
+@_record_option
+def causes(*, members: Sequence[int], seed: int, seeds: int, seconds: float, on_ray: bool, record: Path | None) -> None:
+    """How often `analysis.explain` names the injected cause of a slow put; about 2 minutes."""
+    for count in members:
+        if on_ray:
+            with _ray():
+                _report("causes", list(run_on_ray(count, seed, seconds, _say)), record)
+        else:
+            _report("causes", list(run_simulated(count, range(seed, seed + seeds), seconds, _say)), record)
+
+
+@main.command("explain-cost", cls=Question)
+@click.option("--operations", default=1_000_000, show_default=True, type=click.IntRange(1000))
+@_record_option
+def explain_cost(operations: int, record: Path | None) -> None:
+    """CPU time of `analysis.explain`, against that of loading the run; about 2 minutes."""
+    _report("explain cost", list(run_explain_cost(operations, _say)), record)
 
 
 @main.command("observed-store", cls=Question)

@@ -46,6 +46,7 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
     run = analysis.load_run(tmp_path / "run")
     answers = {
         "summary": analysis.summary(run.ops, "client").drop(columns="client"),
+        "explain": analysis.explain(run),
         "percentiles": analysis.percentiles(run.ops),
         "ecdf": analysis.ecdf(run.ops, "client").drop(columns="client"),
         "unavailability": analysis.unavailability(run),

@@ -53,11 +53,11 @@ def commands() -> int:
 
 
 BUDGETS: dict[str, tuple[Callable[[], int], int]] = {
-    "public names": (public_names, 278),
+    "public names": (public_names, 281),
     "public names of kv": (lambda: len(kv.__all__), 60),
     "arguments of kv.start": (lambda: arguments(kv.start), 18),
     "options": (options, 76),
-    "commands": (commands, 47),
+    "commands": (commands, 49),
 }
 
 

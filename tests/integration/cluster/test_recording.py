@@ -107,6 +107,8 @@ class TestARun:
             store.get("task")
             kv.shutdown(group_name)
         run = analysis.load_run(*recorded(tmp_path))
+        parts = analysis.explain(run)
+        assert (parts["unexplained_ms"].sum(), list(parts["disk_ms"] > 0)) == (0, [True, False])
         written, read = run.ops["value"]
         assert written == read
         assert run.meta["reveals_values"] == (written == f"other:1:{1:032x}") == record_values

@@ -48,6 +48,7 @@ ROWS: dict[str, list[Row]] = {
     "rpcs": [{"method": "append_entries", "src": 0, "dst": 1, "t_sent": 1, "latency_ms": 1, "outcome": "ok"}],
     "faults": [{"fault_id": "f1", "kind": "kill", "target": 0, "t_start": 3, "params": {"signal": 9}}],
     "samples": [{"time": 1, "member": 0, "log_bytes": 4096, "cpu_percent": 1.5}],
+    "logs": [{"time": 1, "member": 0, "kind": "appended", "first_index": 1, "last_index": 2, "term": 1}],
     "calls": [{"key": "a", "class_name": "A", "process": "1", "method": "m", "t_start": 1, "outcome": "returned",
                "checkpoint": 2, "write_behind": True}],
     "commits": [{"key": "a", "class_name": "A", "process": "1", "t_start": 2, "bytes": 5, "attributes": {"n": 5},
@@ -157,6 +158,7 @@ def test_a_notebook_shows_a_small_table(tmp_path: Path) -> None:
     assert "&lt;run&gt;: 3 members" in shown
     assert re.findall(r"<td>(\w+)</td>\s*<td>(\d+)</td>", shown) == [
         *(("ops", "3"), ("events", "2"), ("faults", "1"), ("samples", "1"), ("rpcs", "1")),
+        ("logs", "1"),
         ("calls", "1"),
         ("commits", "1"),
     ]

@@ -1,0 +1,86 @@
+"""Plots what the median and the tail of a run's latency are made of. stats/parts.py computes the numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from textwrap import fill
+from typing import Any, Final
+
+import numpy as np
+from matplotlib.axes import Axes
+
+from raft_actors.analysis.plots.figures import axes_for
+from raft_actors.analysis.plots.text import literal
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.parts import BANDS, COLUMNS, breakdown
+from raft_actors.analysis.wording import duration
+
+COLOURS: Final = {
+    "sent late": "#D9C7A9",
+    "client queue": "#D5D5D5",
+    "lost calls": "#EE8866",
+    "no leader": "#CC79A7",
+    "finding leader": "#F3C4DD",
+    "client network": "#BFE1F6",
+    "server queue": "#ABABAB",
+    "delayed appends": "#E69F00",
+    "member network": "#56A4E0",
+    "disk": "#44BB99",
+    "confirming leader": "#B3A6E8",
+    "applying": "#F0E442",
+    "unanswered": "#E0554D",
+    "unexplained": "#F2F2F2",
+}
+GROUPS_MAX: Final = 8
+PERCENT_PER_CHARACTER: Final = 1.05
+"""The width that a label needs within a bar."""
+
+
+def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
+    """Plots what the median and the tail of the latency are made of, in the parts of `explain`.
+
+    The *median* is the mean of the operations from p45 to p55, and the *tail* is the mean of the slowest 1 %. A failure
+    counts with its own latency. Of more than eight groups, the plot shows those with the slowest tails.
+
+    Args:
+        run: A run, from `load_run`.
+        by: The column or columns of `ops` whose values get two bars each, such as "fault"; or "phase".
+        ax: The axes to draw on; by default those of a new pyplot figure.
+
+    Returns:
+        The axes.
+
+    Raises:
+        RunError: The run was recorded by release 2.3 or earlier.
+        ConfigError: `run` is not a run, or its `ops` lack a column.
+    """
+    table, title = breakdown(run, by), "What the median and the tail (the slowest 1 %) are made of"
+    tails = table[table["band"] == "tail"]
+    if len(tails) > GROUPS_MAX:
+        table = table[table["group"].isin(tails.nlargest(GROUPS_MAX, "latency_ms")["group"])]
+        title += f": the {GROUPS_MAX} slowest of {len(tails):,} groups"
+    axes = axes_for(ax, run, height=1.5 + 0.22 * len(table))
+    positions = np.arange(len(table))
+    lanes, left = positions + 0.4 * (positions // len(BANDS)), np.zeros(len(table))
+    for cause, column in COLUMNS.items():
+        percents = (100 * table[column] / table["latency_ms"]).fillna(0).to_numpy()
+        if (percents >= 0.1).any():
+            axes.barh(lanes, percents, left=left, height=0.9, color=COLOURS[cause], label=cause)
+        for lane, begin, percent, ms in zip(lanes, left, percents, table[column], strict=True):
+            texts = (f"{cause} {duration(ms)}", cause)
+            if text := next((each for each in texts if PERCENT_PER_CHARACTER * len(each) < percent), ""):
+                axes.text(begin + percent / 2, lane, text, ha="center", va="center", fontsize=7.5)
+        left = left + percents
+    for lane, band, ms, cause in zip(lanes, table["band"], table["latency_ms"], table["cause"], strict=True):
+        axes.text(101, lane, f"{band} {duration(ms)}: {cause}", va="center", fontsize=8)
+    names = [fill(name, 28, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
+    axes.set_yticks(lanes[:: len(BANDS)] + 0.5, map(literal, names), fontsize=8)
+    axes.tick_params(axis="y", length=0)
+    axes.set(xlim=(0, 100), ylim=(lanes.max(initial=0) + 0.6, -1.3))
+    axes.xaxis.set_major_formatter("{x:.0f} %")
+    shown = len(axes.containers)
+    axes.set_title(title, loc="left", fontsize=10, pad=10 + 13 * np.ceil(shown / 6))
+    if shown:
+        style: dict[str, Any] = {"frameon": False, "fontsize": 8, "borderaxespad": 0, "columnspacing": 1}
+        axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=6, handlelength=1, **style)
+    return axes

@@ -1,0 +1,289 @@
+"""Divides each operation's latency into parts that add up, and names its cause.
+
+Each process measures durations on its own clock, and the durations are nested:
+
+    client      | queue, lost calls, search |            the answered attempt             |
+    server                                     |          waiting           | applying |
+    leader                                        | delay | deciding call |
+    follower                                                  | sync |
+
+What a duration has beyond the ones inside it is a part too: the client's network, the server's queue, and the members'
+network. The *deciding call* is the append whose reply let the leader commit the entry. Rows are joined by member, term
+and log index. Only "no leader" compares two clocks, and nothing here reads the injected faults.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+
+from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.frames import detail
+from raft_actors.analysis.run import Run, cached
+from raft_actors.analysis.stats.faults import measured_ops
+from raft_actors.analysis.stats.summary import grouped_ops
+from raft_actors.analysis.wording import counted, duration
+from raft_actors.errors import ConfigError, RunError
+from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT
+
+CAUSES: Final = {
+    "sent late": "the program invoked it after its due time",
+    "client queue": "it waited in its client to be sent",
+    "lost calls": "a call to the leader got no answer, and was repeated",
+    "no leader": "it waited for an election",
+    "finding leader": "the client was looking for the leader",
+    "client network": "the way to the leader and back",
+    "server queue": "it waited for the leader's own processes",
+    "delayed appends": "the leader repeated or delayed the append to a follower",
+    "member network": "the way from the leader to a follower and back",
+    "disk": "the log was being synced to disk",
+    "confirming leader": "the leader waited for a round of heartbeats",
+    "applying": "the state machine was at work",
+    "unanswered": "its last call was never answered",
+    "unexplained": "the run has no record of this time",
+}
+"""The name of each part, in the order of an operation's way, and its meaning in words."""
+COLUMNS: Final = {cause: f"{cause.replace(' ', '_')}_ms" for cause in CAUSES}
+BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
+"""The quantiles between which `breakdown` averages the operations."""
+SLOWEST_COUNT: Final = 10
+_RECORDED: Final = (
+    *("batch", "batch_ahead", "log_index"),
+    *("queued_us", "seeking_us", "lost_us", "server_wait_us", "apply_us"),
+)
+_ENTRY: Final = ["member", "term", "log_index"]
+_REPLICATION: Final = ["delayed appends", "member network", "disk"]
+_POSITIONS: Final = {cause: position for position, cause in enumerate(CAUSES)}
+
+
+@cached
+def explain(run: Run) -> pd.DataFrame:
+    """Returns each operation's latency in parts that add up, and its cause.
+
+    Example:
+        parts = analysis.explain(run)
+        print(parts.nlargest(5, "latency_ms"))
+
+    The parts are `sent_late_ms`, `client_queue_ms`, `lost_calls_ms`, `no_leader_ms`, `finding_leader_ms`,
+    `client_network_ms`, `server_queue_ms`, `delayed_appends_ms`, `member_network_ms`, `disk_ms`,
+    `confirming_leader_ms`, `applying_ms`, `unanswered_ms`, and `unexplained_ms` where rows are missing. None is
+    negative. An operation without a latency has null parts.
+
+    `cause` names the largest part, as in "lost calls". But the time that an operation has queued behind another batch
+    or log entry counts towards the cause of that batch or entry.
+
+    Args:
+        run: A run, from `load_run`.
+
+    Returns:
+        A frame with the index of `run.ops`, and the columns `latency_ms`, `cause` and the parts.
+
+    Raises:
+        RunError: The run was recorded by release 2.3 or earlier.
+        ConfigError: `run` is not a run, or was loaded without a column that is needed.
+    """
+    ops = frame_of(require_parts(run), "ops", *_RECORDED)
+    entries = _entries_of(ops, run.logs)
+    parts = _divide(run, entries)
+    latency_ms = ops["latency_ms"].to_numpy()
+    codes = np.where(np.isnan(latency_ms), -1, _causes(ops, parts, entries))
+    table = pd.DataFrame(parts.T, index=ops.index, columns=list(COLUMNS.values()), copy=False)
+    table.insert(0, "latency_ms", latency_ms)
+    table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(list(CAUSES))), ops.index))
+    return table
+
+
+def require_parts(run: Run) -> Run:
+    """Returns the run. Raises `RunError` if it is too old to have the parts of its latencies, and `logs`."""
+    if require_run(run).meta.get("format", RUN_FORMAT) < PARTS_SINCE_FORMAT:
+        raise RunError(
+            f"{run.path} is a run of release 2.3 or earlier, which recorded neither the members' logs nor the parts of "
+            "a latency: record the run again with this release"
+        )
+    return run
+
+
+def has_parts(run: Run) -> bool:
+    """Whether `explain` has anything to say about the run."""
+    return {*_RECORDED} <= {*run.ops} and bool(run.ops["queued_us"].count())
+
+
+def _floats(column: pd.Series[Any]) -> Any:
+    numbers = column if column.dtype.kind in "if" else pd.to_numeric(column, errors="coerce")
+    return numbers.to_numpy("float64", na_value=math.nan)
+
+
+def _divide(run: Run, entries: pd.DataFrame) -> Any:
+    """Returns an array of milliseconds, with a row for each of `CAUSES` and a column for each operation."""
+    ops = run.ops
+    queued, seeking, lost, server_wait, applying = (_floats(ops[name]) / 1000 for name in _RECORDED[3:])
+    parts, left = np.zeros((len(CAUSES), len(ops))), ops["latency_ms"].clip(lower=0).to_numpy(copy=True)
+
+    def assign(cause: str, ms: Any, where: Any = True) -> None:
+        """An unknown duration stays in `left`. No part exceeds what is left, even if a clock was corrected."""
+        parts[_POSITIONS[cause]] = taken = np.minimum(np.fmax(ms, 0) * where, left)
+        left[:] -= taken
+
+    assign("sent late", _floats(ops["t_invoke"] - ops["t_intended"]) / 1e6)
+    # Whatever a client tries during an election is in vain, so none of that time is a lost call or a queue.
+    before_attempt, until_elected = queued + seeking + lost, _until_elected_ms(run)
+    met_election = until_elected > 0
+    assign("no leader", np.minimum(until_elected, before_attempt))
+    assign("finding leader", np.where(met_election, before_attempt - until_elected, seeking))
+    assign("client queue", queued, ~met_election)
+    assign("lost calls", lost, ~met_election)
+    assign("unanswered", left, ~np.isnan(queued) & np.isnan(applying))
+    assign("client network", left - server_wait - applying)
+    assign("applying", applying)
+    assign("confirming leader", left, (server_wait > 0) & ops["log_index"].isna().to_numpy())
+    assign("server queue", left - (entries["t_committed"] - entries["t_appended"]).to_numpy() / 1e6)
+    for cause in _REPLICATION:
+        assign(cause, entries[cause].to_numpy())
+    assign("unexplained", left, left > 1e-9)  # less is an error of rounding
+    return parts
+
+
+def _until_elected_ms(run: Run) -> Any:
+    """Returns the time from each invocation until the election of the leader that answered; NaN if no leader did."""
+    ops, events = run.ops, run.events[run.events["kind"] == "leader"]
+    times, winners, terms = _floats(events["t_event"]), _floats(events["member"]), _floats(detail(events, "term"))
+    elected_ns = pd.Series(times).groupby(terms).min().reindex(_floats(ops["term"])).to_numpy(copy=True)
+    # The answer to a read names no term. Its server's last election before the answer stands in.
+    servers = np.where(ops["term"].isna() & ~ops["consistency"].isin(["stale"]), _floats(ops["server"]), math.nan)
+    returned_ns = _floats(ops["t_return"])
+    for member in np.unique(winners):
+        won_ns, is_served = times[winners == member], servers == member
+        elected_ns[is_served] = np.append(math.nan, won_ns)[np.searchsorted(won_ns, returned_ns[is_served])]
+    return (elected_ns - _floats(ops["t_invoke"])) / 1e6
+
+
+# -- the log entries ---------------------------------------------------------------------------------------------------
+
+
+def _entries_of(ops: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
+    """Returns, for each operation, the `_replication` of its log entry; NaN without one.
+
+    `cause_ahead` is the position of the previous entry's largest part, and `behind_ms_max` is the longest that the
+    entry can have waited for the previous one.
+    """
+    named = ops[["server", "term", "log_index", "apply_us"]].rename(columns={"server": "member"})
+    groups = pd.DataFrame({name: _floats(named[name]) for name in named.columns}).groupby(_ENTRY)
+    applying_ms = groups["apply_us"].max() / 1000
+    own = applying_ms.index.to_frame(index=False)
+    previous = own.assign(log_index=own["log_index"] - 1)
+    entries = _replication(own, logs).assign(applying=applying_ms.to_numpy())
+    # The entries are sorted, so the previous entry is in the row above, unless no operation names it.
+    is_above = (own.shift() == previous).all(axis="columns")
+    ahead = pd.concat([entries.shift()[is_above], _replication(previous[~is_above], logs)]).sort_index()
+    causes = [*_REPLICATION, "applying"]
+    ahead_ms = ahead[causes].fillna(0).to_numpy()
+    entries["cause_ahead"] = np.array([_POSITIONS[cause] for cause in causes])[ahead_ms.argmax(axis=1)]
+    # Entries that overlap show a backlog. Without one, a longer wait is the leader's own, as in a stall.
+    has_backlog = (ahead["t_committed"] > entries["t_appended"]) & ahead["disk"].notna()
+    entries["behind_ms_max"] = np.where(has_backlog, math.inf, ahead_ms.sum(axis=1))
+    return entries.reindex(groups.ngroup().fillna(-1).to_numpy("int64"))
+
+
+def _replication(entries: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
+    """Returns when its leader appended and committed each entry, and the parts `_REPLICATION` between those times."""
+    appended, committed = _rows_of(entries, logs, "appended"), _rows_of(entries, logs, "committed")
+    whole_ms = (committed["t_change"] - appended["t_change"]) / 1e6
+    at_follower = entries.assign(member=committed["decided_by"], log_index=committed["last_index"])
+    received, synced = (_rows_of(at_follower, logs, kind)["t_change"] for kind in ("appended", "synced"))
+    # Disks work in parallel, so only the one that completed the majority counts. That may be the leader's own.
+    is_own_disk = committed["decided_by"] == entries["member"]
+    call_ms = np.minimum((committed["call_us"] / 1000).mask(is_own_disk, whole_ms), whole_ms)
+    disk_ms = np.minimum(((synced - received) / 1e6).clip(lower=0).mask(is_own_disk, whole_ms), call_ms)
+    parts = {"delayed appends": whole_ms - call_ms, "member network": call_ms - disk_ms, "disk": disk_ms}
+    return pd.DataFrame({"t_appended": appended["t_change"], "t_committed": committed["t_change"], **parts})
+
+
+def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFrame:
+    """Returns, for each entry, its member's row of this kind whose range holds the entry; NaN if there is none."""
+    positions, keys = np.flatnonzero(logs["kind"] == kind), ["member", "term", "first_index"]
+    positions = positions[np.isin(_floats(logs["member"].take(positions)), entries["member"].unique())]
+    columns = [*keys, "last_index", "t_change", "decided_by", "call_us"]
+    rows = pd.DataFrame({name: _floats(logs[name].take(positions)) for name in columns}).dropna(subset=keys)
+    wanted = entries.dropna().astype("int64").sort_values("log_index")
+    rows = rows.astype(dict.fromkeys(keys, "int64")).sort_values("first_index", kind="stable")
+    found = pd.merge_asof(wanted, rows, left_on="log_index", right_on="first_index", by=["member", "term"])
+    found.index = wanted.index
+    return found[found["log_index"] <= found["last_index"]].reindex(entries.index)
+
+
+# -- the cause ---------------------------------------------------------------------------------------------------------
+
+
+def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
+    """Returns the position in `CAUSES` of each operation's cause."""
+    weights, each = np.nan_to_num(parts), np.arange(len(ops))
+
+    def pass_on(queue: str, causes: pd.Series[Any], ms_max: Any) -> None:
+        ms = np.minimum(weights[_POSITIONS[queue]], np.fmax(ms_max, 0))
+        weights[_POSITIONS[queue]] -= ms
+        weights[causes.fillna(0).to_numpy("int64"), each] += ms
+
+    pass_on("server queue", entries["cause_ahead"], entries["behind_ms_max"].to_numpy())
+    # A batch holds up the next one only once it has left the queue itself. Its oldest operation stands for it.
+    after_queue = _POSITIONS["client queue"] + 1
+    own = {"cause": after_queue + weights[after_queue:].argmax(axis=0), "t_return": _floats(ops["t_return"])}
+    ahead = pd.DataFrame(own).groupby(_floats(ops["batch"])).first().reindex(_floats(ops["batch_ahead"]))
+    was_in_flight = ahead["t_return"].to_numpy() > _floats(ops["t_invoke"])  # both times are of one process
+    pass_on("client queue", ahead["cause"], np.where(was_in_flight, math.inf, 0))
+    return weights.argmax(axis=0)
+
+
+# -- tables ------------------------------------------------------------------------------------------------------------
+
+
+def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
+    """Returns a row for each `group` of operations and each `band` of `BANDS`, with the `count` of the band's
+    operations, their mean latency and parts, and the `cause` of most of their time. A failure has its own latency."""
+    parts = explain(run)
+    ops, by = grouped_ops(run, by)
+    if not by:
+        raise ConfigError("a breakdown needs at least one column to group by: pass one, such as by='op'")
+    ops = ops.loc[(ops["client"] != SETUP_CLIENT) & ops["latency_ms"].notna(), by]
+    groups = ops.groupby(by, observed=True, dropna=False)
+    names = [", ".join(map(str, key)) for key in groups.size().index.to_frame().itertuples(index=False)]
+    numbers = groups.ngroup()
+    latencies = parts.loc[ops.index, "latency_ms"].groupby(numbers)
+    ranks, sizes = latencies.rank(method="first"), latencies.transform("size")
+    tables = []
+    for band, (low, high) in BANDS.items():
+        chosen = numbers[(ranks > low * sizes) & (ranks - 1 < high * sizes)]
+        rows = parts.loc[chosen.index].assign(number=chosen)
+        time_by_cause = rows.groupby(["number", "cause"], observed=True)["latency_ms"].sum().sort_values()
+        causes = time_by_cause.reset_index().groupby("number")["cause"].last()
+        means = rows.drop(columns="cause").groupby("number").mean()
+        tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes))
+    table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
+    return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values()]]
+
+
+def breakdown_lines(table: pd.DataFrame) -> Iterator[str]:
+    """Yields a `breakdown` as text: a line for each row, and below it the parts of at least 1 %, largest first."""
+    for row in table.to_dict("records"):
+        mean = f"{duration(row['latency_ms'])} in {counted(row['count'], 'operation')}"
+        yield f"{row['group']}, {row['band']}: {mean}; cause: {row['cause']}"
+        parts = sorted(((row[column], cause) for cause, column in COLUMNS.items()), reverse=True)
+        yield "    " + ", ".join(f"{cause} {duration(ms)}" for ms, cause in parts if ms > row["latency_ms"] / 100)
+
+
+def default_grouping(run: Run) -> str:
+    """Returns "fault" if the operations have met different faults, and else "op"."""
+    return "fault" if "fault" in run.ops and run.ops["fault"].nunique() > 1 else "op"
+
+
+def slowest_operations(run: Run) -> pd.DataFrame:
+    """Returns the slowest operations, each with its `cause`, and that cause in words as `why`."""
+    parts = explain(run)
+    ops = measured_ops(run)
+    slowest = ops.loc[ops["latency_ms"].dropna().nlargest(SLOWEST_COUNT).index]
+    causes = parts.loc[slowest.index, "cause"]
+    shown = slowest.filter(["t_invoke", "client", "op", "key", "status", "latency_ms"])
+    return shown.assign(cause=causes, why=causes.map(CAUSES))

@@ -1,0 +1,166 @@
+"""`explain` names what was done to a simulated group, and its parts add up."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pandas as pd
+import pytest
+from matplotlib.figure import Figure
+
+from raft_actors import RunError, analysis, kv, simulate
+from raft_actors.analysis.stats.parts import COLUMNS, breakdown
+from tests.benchmarks.causes import DELAY_MS, INJECTIONS, labelled, simulated_episode
+from tests.support.analysis.runs import op, run_of
+from tests.support.application.builders import Journal
+from tests.support.repository.sources import ROOT
+
+
+def explained(run: analysis.Run) -> pd.DataFrame:
+    table = analysis.explain(run)
+    parts = table[list(COLUMNS.values())]
+    assert table.index.equals(run.ops.index)
+    assert parts.to_numpy().min() >= 0
+    assert list(parts.sum(axis="columns")) == pytest.approx(list(run.ops["latency_ms"]))
+    return table
+
+
+@pytest.fixture(scope="module")
+def slow_disks() -> analysis.Run:
+    return simulated_episode("slow disks", clients=4, seconds=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", list(INJECTIONS)[1:])
+def test_each_slow_put_has_the_injected_cause(name: str) -> None:
+    run = simulated_episode(name, seed=1, seconds=1.5)
+    assert not explained(run)["unexplained_ms"].any()
+    slow = labelled(run).query("latency_ms > 15")
+    assert {*slow["is_right"]} == {True}
+    if INJECTIONS[name].is_delay:
+        assert DELAY_MS - 0.1 < slow[COLUMNS[INJECTIONS[name].causes[0]]].median() < DELAY_MS + 4
+
+
+def test_a_queue_passes_the_blame_on(slow_disks: analysis.Run) -> None:
+    puts = labelled(slow_disks)
+    for queue in ("client_queue_ms", "server_queue_ms"):
+        assert {*puts.nlargest(3, queue)["cause"]} == {"disk"}
+    assert (puts["client_queue_ms"] > puts["disk_ms"]).any()
+
+
+def test_a_write_that_is_held_back_has_the_cause_of_the_earlier_write_of_its_key() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        sim.faults.drop(request=1, method="submit")
+        store.submit_put("k", 1)
+        sim.sleep(0.001)
+        sim.faults.heal()
+        held = store.submit_put("k", 2)
+        sim.sleep(0.1)
+        store.put("passes", 0)
+        held.result()
+    row = explained(sim.run).iloc[2]
+    assert (row["cause"], row["lost_calls_ms"], row["client_queue_ms"] > 100) == ("lost calls", 0, True)
+
+
+def test_an_attempt_that_its_caller_gave_up_was_slow_and_not_lost() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        for member in range(3):
+            sim.faults.slow_disk(member, 1000)
+
+        async def heal() -> None:
+            await asyncio.sleep(0.5)
+            sim.faults.heal()
+
+        sim.spawn(heal())
+        store.put("k", 1)
+    row = explained(sim.run).iloc[-1]
+    assert (sim.run.ops["attempts"].iloc[-1], row["cause"], row["lost_calls_ms"]) == (2, "disk", 0)
+    assert row["disk_ms"] + row["delayed_appends_ms"] == pytest.approx(500, abs=5)  # the standby may decide
+
+
+@pytest.mark.parametrize(("only", "cause"), [("peer", "server queue"), ("server", "client network")])
+def test_a_stopped_leader_is_not_blamed_on_the_entry_ahead(only: Any, cause: str) -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        sim.faults.pause("leader", only=only, for_s=0.1)
+        store.put("k", 1)
+    assert explained(sim.run)["cause"].iloc[-1] == cause
+
+
+def test_reads_late_calls_and_failures() -> None:
+    with simulate() as sim:
+        store = sim.connect("c")
+        store.put("k", 0)
+        sim.faults.delay((20, 20), method="append_entries")
+        store.get("k")
+        store.get("k", consistency="stale")
+        sim.sleep(1)
+        with sim.due_at(sim.now_s - 0.5):
+            store.get("k")
+        sim.faults.kill("leader")
+        store.get("k")
+        store.put("k", 1)
+        sim.faults.isolate("c")
+        assert isinstance(store.submit_put("k", 2, timeout_s=0.9).exception(), kv.Timeout)
+        assert isinstance(store.submit_put("k", 3, timeout_s=0.9).exception(), kv.NoQuorum)
+    parts = explained(sim.run)
+    assert list(parts["cause"][1:]) == [
+        *("confirming leader", "client network", "sent late", "no leader"),
+        *("member network", "unanswered", "finding leader"),
+    ]
+    assert (parts["confirming_leader_ms"][2], parts["unexplained_ms"].sum()) == (0, 0)
+
+
+def test_the_time_of_a_users_machine_is_applying(monkeypatch: pytest.MonkeyPatch) -> None:
+    """User code takes no virtual time, so this machine moves its server's clock."""
+    spent_s = [0.0]
+
+    class Slow(Journal):
+        def apply(self, *arguments: Any) -> Any:
+            spent_s[0] += 0.0002
+            return super().apply(*arguments)
+
+    with simulate(1, state_machine=Slow) as sim:
+        monkeypatch.setattr(sim._world.members[0].application, "now_s", lambda: sim.now_s + spent_s[0])
+        sim.connect().submit(b"command")
+    (row,) = explained(sim.run).to_dict("records")
+    assert (row["applying_ms"], row["unexplained_ms"]) == (0.2, 0)
+
+
+def test_neither_the_faults_nor_the_members_clocks_matter(slow_disks: analysis.Run) -> None:
+    logs = slow_disks.logs
+    skewed = logs.assign(t_change=logs["t_change"] + 10**9 * (1 + logs["member"]))
+    assert explained(replace(slow_disks, logs=skewed, faults=pd.DataFrame())).equals(explained(slow_disks))
+
+
+@pytest.mark.parametrize("kind", ["appended", "committed"])
+def test_missing_rows_are_unexplained(slow_disks: analysis.Run, kind: str) -> None:
+    logs, index = slow_disks.logs, slow_disks.ops["log_index"].max()
+    kept = logs[(logs["kind"] != kind) | (logs["last_index"] < index)]
+    last = explained(replace(slow_disks, logs=kept))[slow_disks.ops["log_index"] == index]
+    assert (last["disk_ms"].max(), last["unexplained_ms"].min() >= DELAY_MS) == (0, True)
+
+
+def test_an_operation_without_a_latency_has_no_parts() -> None:
+    parts = analysis.explain(run_of([op(0, 5), op(1, 5, "unknown") | {"t_return": None}]))
+    assert (parts["unexplained_ms"][0], parts.iloc[1].count()) == (5, 0)
+
+
+def test_the_breakdown_averages_the_middle_tenth_and_the_slowest_hundredth() -> None:
+    run = run_of([*(op(ms, ms) for ms in range(1, 202)), op(0, 7, name="get")])
+    rows = breakdown(run, "op")[["group", "count", "latency_ms"]].to_numpy().tolist()
+    assert rows == [["get", 1, 7], ["get", 1, 7], ["put", 21, 101], ["put", 3, 200]]
+    assert "8 slowest of 202" in analysis.plot_breakdown(run, "op_id", ax=Figure().subplots()).get_title("left")
+
+
+def test_an_earlier_run_is_rejected() -> None:
+    run = analysis.load_run(ROOT / "docs" / "examples" / "recorded_run")
+    with pytest.raises(RunError, match="record the run again"):
+        analysis.explain(replace(run, meta=run.meta | {"format": 14}))
