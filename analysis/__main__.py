@@ -7,6 +7,7 @@ stdout, messages to stderr, and a failure has a nonzero exit code.
 from __future__ import annotations
 
 import json
+import math
 import sys
 from contextlib import nullcontext
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import yaml  # type: ignore[import-untyped]
 
-from raft_actors import analysis
+from raft_actors import analysis, checks
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
@@ -37,6 +38,7 @@ FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
 """The entries of the run's metadata that `summary` shows first."""
 SIMULATED_HEADLINE: Final = ("name", "cluster_size", "simulated", "seed", "complete")
+MOMENT: Final = Number(checks.number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
 
 
 TIME_BUDGET: Final = click.option(
@@ -124,6 +126,85 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     if output == "table" and len(loaded.faults) and "fault" not in by:
         click.echo(f"The run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
     click.echo(_render_summary(output, headline, table, gaps, actors))
+
+
+@main.command("explain")
+@click.argument("run", type=LocalPath(path_type=Path))
+@FORMAT
+@click.option(
+    "--by",
+    multiple=True,
+    metavar="COLUMN",
+    help="Group the operations by this column, as in `summary`. [default: fault if the faults changed, else op]",
+)
+@escaping_errors()
+def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
+    """Show why the operations of a run were slow.
+
+    RUN is the directory of a recorded run. The command shows what the median and the tail of the latency are made of,
+    and then the slowest operations, each with its cause.
+    """
+    try:
+        loaded = analysis.load_run(run)
+        from raft_actors.analysis.run import with_cache  # noqa: PLC0415 - it needs pandas
+        from raft_actors.analysis.stats import parts  # noqa: PLC0415
+
+        loaded = with_cache(loaded)
+        slowest = parts.slowest_operations(loaded)
+        table = parts.breakdown(loaded, list(dict.fromkeys(by)) or parts.default_grouping(loaded))
+    except (RunError, ImportError, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--by") from error
+    _note_simulation(run, loaded)
+    for sentence in _warnings(loaded):
+        echo(f"warning: {sentence}", err=True)
+    if output != "table":
+        click.echo(_dump(output, {"breakdown": _plain_rows(table), "slowest": _plain_rows(slowest)}))
+        return
+    click.echo("What the median (p45 to p55) and the tail (the slowest 1 %) are made of\n")
+    echo(*parts.breakdown_lines(table))
+    click.echo(f"\nThe slowest operations\n\n{_text(slowest, 'none')}")
+
+
+@main.command("trace")
+@click.argument("run", type=LocalPath(path_type=Path))
+@click.option("--start", type=MOMENT, metavar="SECONDS", help="Begin this many seconds after the run began.")
+@click.option("--end", type=MOMENT, metavar="SECONDS", help="End this many seconds after the run began.")
+@click.option(
+    "--output",
+    type=LocalPath(path_type=Path, dir_okay=False),
+    help="Write the trace to this file. [default: RUN/trace.json]",
+)
+@escaping_errors()
+def trace_command(run: Path, start: float | None, end: float | None, output: Path | None) -> None:
+    """Write a trace of a run for Perfetto.
+
+    RUN is the directory of a recorded run. Each operation between --start and --end is a span, with the parts of its
+    latency nested in it. Of more than 10,000 operations, the trace has those around the slowest one. The command prints
+    the path of the file, which https://ui.perfetto.dev opens.
+    """
+    start, end, path = start or 0, math.inf if end is None else end, output or run / "trace.json"
+    if end < start:
+        raise click.BadParameter("the window ends before it starts: pass a time after --start", param_hint="--end")
+    try:
+        loaded = analysis.load_run(run)
+        from raft_actors.analysis.stats import trace  # noqa: PLC0415 - it needs pandas
+
+        in_window = trace.operations_between(loaded, start, end)
+        if in_window.empty:
+            raise click.ClickException("The run has no operation in this window. Widen it with --start and --end.")
+        ops = trace.around_the_slowest(in_window)
+        text = json.dumps({"traceEvents": list(trace.trace_events(loaded, ops))}, separators=(",", ":"))
+        with replacing(path, "w") as file:
+            file.write(text)
+    except (RunError, ImportError, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    _note_simulation(run, loaded)
+    if len(ops) < len(in_window):
+        kept = f"the {len(ops):,} of {len(in_window):,} operations around the slowest one"
+        echo(f"warning: the trace has only {kept}; choose others with --start and --end", err=True)
+    echo(path)
 
 
 @main.command("check", cls=Question)

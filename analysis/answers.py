@@ -22,6 +22,7 @@ from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
 from raft_actors.analysis.stats.gaps import gaps_of_run
 from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
+from raft_actors.analysis.stats.parts import CAUSES, explain, has_parts
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
     actor_name,
@@ -206,7 +207,10 @@ def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
     if ops["latency_ms"].count():
         row = ops.iloc[ops["latency_ms"].argmax()]
         text = f"The slowest operation of your program took {duration(row['latency_ms'])}"
-        yield row["latency_ms"], f"{text}: {row['op']}, at {row['t_invoke'] / 1e9:,.1f} s."
+        text += f": {row['op']}, at {row['t_invoke'] / 1e9:,.1f} s."
+        if has_parts(run):
+            text += f" The cause: {CAUSES[explain(run)['cause'][ops.index[int(ops['latency_ms'].argmax())]]]}."
+        yield row["latency_ms"], text
 
 
 def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 TIMES: Final = (
+    "t_invoke",
     "t_start",
     "t_end",
     "t_leader",

@@ -53,6 +53,7 @@ h3 { font-size: 1rem; margin: 1.8rem 0 0; } h3 + * { margin: .2rem 0 .6rem; }
 summary { cursor: pointer; color: var(--soft); font-size: .85rem; }
 .soft { color: var(--soft); margin: 0 0 1rem; } .verdict { font-size: 1.2rem; line-height: 1.3; margin: .3rem 0; }
 .command { margin: -.6rem 0 .4rem; overflow-wrap: anywhere; } .wide + .answers { margin-top: 1.2rem; }
+.answers + .wide, .wide + .wide { margin-top: .6rem; }
 .good { color: var(--good); } .bad { color: var(--bad); } .open { color: var(--open); }
 img { width: 100%; min-width: 44rem; height: auto; background: #ffffff; border-radius: 4px; }
 img.as-drawn { width: auto; min-width: 0; max-width: none; }

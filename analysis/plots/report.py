@@ -1,8 +1,8 @@
 """Composes a run's report, and the comparison of two runs. `raft-analysis report` writes both.
 
 A *run* is a store's recorded activity. The report goes from what the user asked to what runs beneath: the result of an
-experiment, whether anything was lost or slow (answers.py), the durable actors, the store, and the run's setup. A part
-that the run has nothing for is left out. page.py has the HTML.
+experiment, whether anything was lost or slow (answers.py) and why, the durable actors, the store, and the run's setup.
+A part that the run has nothing for is left out. page.py has the HTML.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import detail, is_of_actors, selected
 from raft_actors.analysis.plots.actors import plot_actor_crashes, plot_attribute_writes, plot_call_times, plot_calls
+from raft_actors.analysis.plots.breakdown import plot_breakdown
 from raft_actors.analysis.plots.figures import (
     axes_for,
     conditions,
@@ -45,6 +46,7 @@ from raft_actors.analysis.stats.disturbances import WARNING, stalls
 from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
+from raft_actors.analysis.stats.parts import default_grouping, has_parts, slowest_operations
 from raft_actors.analysis.stats.replication import elections, rpc_latency
 from raft_actors.analysis.stats.summary import QUANTILES, summary
 from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number, percent
@@ -52,7 +54,7 @@ from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.schema import ACTIVATION, COMMAND
 
 SWEEP_INCHES: Final = 3.5
-"""The height of a sweep's figure, which leaves space for its table on the first screen."""
+"""The height of a sweep's figure, which leaves space for the breakdown on the first screen."""
 TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
 OPERATIONS_NOTE: Final = (
@@ -128,13 +130,16 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     if not isinstance(verdict, RunVerdict):
         raise WrongArgumentType("pass the run's verdict, as `analysis.check_run(run)` returns it")
     lost, experiment = was_anything_lost(run, verdict), list(_experiment(run))
+    # A program of durable actors has not made the store's operations itself, so its calls come first.
+    breakdown, slowest = _causes(run)
+    causes = [slowest] if experiment else [breakdown, slowest]
+    actors = [*_durable_actors(run), *_collections(run)]
     parts = [
         *map(command, detail(run.events[run.events["kind"] == COMMAND], "line").dropna().astype(str)),
-        *([headline(lost[0]), *experiment] if experiment else []),
+        *([headline(lost[0]), experiment[0], breakdown, *experiment[1:]] if experiment else []),
         answers({"Was anything lost?": lost, "Was anything slow?": was_anything_slow(run)}),
         *_violations(verdict),
-        *_durable_actors(run),
-        *_collections(run),
+        *([*actors, *causes] if is_of_actors(run).all() else [*causes, *actors]),
         *_store(run),
         "<h2>Conditions</h2>",
         table("", pd.DataFrame(sorted(_flattened(_readable(run.meta))), columns=["what", "value"])),
@@ -163,6 +168,14 @@ def _experiment(run: Run) -> Iterator[str]:
         yield _by_fault(run, "")
     elif run.faults["kind"].nunique() == 1 and (costs := unavailability(run))["elect_ms"].count() > 1:
         yield table("What the repeated fault cost", distributions(costs))
+
+
+def _causes(run: Run) -> tuple[str, str]:
+    """Renders the breakdown of the latency, and the slowest operations; nothing for a run of an earlier release."""
+    if not has_parts(run):
+        return "", ""
+    breakdown = picture("", plot_breakdown(run, default_grouping(run)).figure, alt="What the latency is made of")
+    return breakdown, table("The slowest operations", slowest_operations(run))
 
 
 def _by_fault(run: Run, title: str) -> str:
@@ -218,7 +231,7 @@ def _store(run: Run) -> Iterator[str]:
     yield table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(faults) else ""
     if len(run.ops):
         yield picture("Latency by quantile", plot_percentiles(run).figure)
-        yield picture("The slowest operations", plot_tail(run, "fault" if is_sweep else "op").figure)
+        yield picture("How rare the slow operations were", plot_tail(run, "fault" if is_sweep else "op").figure)
     if not has_one_member(run):
         gaps = leader_gaps(run)
         yield table("Changes of leader", gaps[gaps["leader_before"].notna() & (gaps["t_leader"] >= 0)], CHANGES_NOTE)

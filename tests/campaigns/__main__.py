@@ -86,6 +86,7 @@ CAMPAIGNS: Final = {
         "Overlap calls, deletions, deployments and faults of entities in memory, and compare with a plain model.",
         f"tests.campaigns.life_cycle --workers {CORES}",
     ),
+    "perfetto": Entry("Check that Perfetto reads every span of a trace (needs Node.js).", "tests.campaigns.perfetto"),
     "netns-chaos": Entry(
         "Partition the network between hosts (needs root, iproute2, nftables).", "tests.campaigns.netns chaos"
     ),

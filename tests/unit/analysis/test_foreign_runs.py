@@ -121,6 +121,7 @@ class TestTheTerminal:
             ("summary RUN --by=key --by=client --by=fault", 0),
             ("summary RUN --format=json", 0),
             ("summary RUN --format=yaml", 0),
+            ("explain RUN --by=key", 0),
             ("check RUN --export=-", 1),
             ("check RUN --format=yaml", 1),
             ("compare RUN RUN", 0),
@@ -188,6 +189,7 @@ class TestLinks:
         ("arguments", "names"),
         [
             ("report RUN", ["report.html"]),
+            ("trace RUN", ["trace.json"]),
             ("report RUN RUN", ["comparison.html"]),
             ("check RUN --figures RUN --export RUN/history", ["illegal-0.png", "illegal-numbers.png", "history"]),
         ],

@@ -193,11 +193,12 @@ class TestAnalysis:
         path = str(sim.run.path)
         assert analysis.close_run(path)
         outputs = {}
-        for name, *arguments in (["summary"], ["check"], ["compare", path], ["report"], ["report", path]):
+        of_one_run = [[name] for name in ("summary", "check", "explain", "trace", "report")]
+        for name, *arguments in (*of_one_run, ["compare", path], ["report", path]):
             result = CliRunner().invoke(raft_analysis, [name, path, *arguments])
             assert result.exit_code == 0, result.output
             outputs[name] = result.output
         assert {*outputs} == {*raft_analysis.commands}
         assert "simulated: True   seed: 7" in outputs["summary"]
         pages = [Path(path, name).read_text() for name in ("report.html", "comparison.html")]
-        assert [SAYS in text for text in (outputs["check"], outputs["compare"], *pages)] == [True] * 4
+        assert all(SAYS in text for text in (*(outputs[x] for x in ("check", "compare", "explain", "trace")), *pages))
