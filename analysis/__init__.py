@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from raft_actors.analysis.plots.figures import plot_tail as plot_tail
     from raft_actors.analysis.plots.figures import plot_tails as plot_tails
     from raft_actors.analysis.plots.figures import resources as resources
+    from raft_actors.analysis.plots.logs import plot_logs as plot_logs
     from raft_actors.analysis.plots.messages import plot_messages as plot_messages
     from raft_actors.analysis.plots.report import write_comparison as write_comparison
     from raft_actors.analysis.plots.report import write_report as write_report

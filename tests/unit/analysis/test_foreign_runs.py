@@ -86,6 +86,7 @@ class TestFigures:
     def test_a_plot_draws_foreign_text(self, marked: analysis.Run, name: str) -> None:
         arguments = {
             "plot_tail": (marked, "client"),
+            "plot_breakdown": (marked, "client"),
             "plot_tails": ({self.TEXT: marked},),
             "plot_samples": (marked, "fsync_ms"),
             "plot_sweep": (analysis.concat({1: marked, 2: marked}, names=[self.TEXT]),),

@@ -1,0 +1,141 @@
+"""Draws the members' logs at one moment, as the Raft paper does: a row of boxes for each member, coloured by term."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any, Final
+
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.patches import Patch, Rectangle
+
+from raft_actors.analysis.plots.figures import axes_for
+from raft_actors.analysis.plots.text import literal
+from raft_actors.analysis.plots.time_axis import end_ns
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.parts import require_parts
+from raft_actors.analysis.stats.roles import spans_of
+from raft_actors.checks import checked, number
+from raft_actors.errors import ConfigError
+
+INDEXES_MAX: Final = 20
+TERM_COLOURS: Final = ("#D9C7A9", "#BFE1F6", "#F0E442", "#EE8866", "#44BB99", "#F3C4DD", "#B3A6E8")
+STYLES: Final[dict[str, dict[str, Any]]] = {
+    "known to be committed": {"edgecolor": "#000000", "linewidth": 2},
+    "synced": {"edgecolor": "#555555", "linewidth": 0.7},
+    "only in memory": {"edgecolor": "#555555", "linewidth": 0.9, "linestyle": ":"},
+    "in a snapshot": {"edgecolor": "#B0B0B0", "linewidth": 0, "hatch": "////"},
+}
+INSTANT_NS: Final = 999
+"""The rows of one simulated microsecond are a nanosecond apart. A moment includes all of them."""
+
+
+@dataclass(slots=True)
+class MemberLog:
+    """A member's log at one moment."""
+
+    first_index: int
+    last_index: int
+    synced_index: int
+    commit_index: int
+    ranges: list[tuple[int, int, int]]
+    """The first index, the last index and the term of entries. A later range overrides an earlier one."""
+
+    def term_at(self, index: int) -> int | None:
+        return next((term for first, last, term in reversed(self.ranges) if first <= index <= last), None)
+
+    def state_at(self, index: int) -> str:
+        """Returns a key of `STYLES`."""
+        if index < self.first_index:
+            return "in a snapshot"
+        if index <= self.commit_index:
+            return "known to be committed"
+        return "synced" if index <= self.synced_index else "only in memory"
+
+
+def replay(rows: pd.DataFrame) -> MemberLog | None:
+    """Returns the log after these rows of one member; None if they hold no listing to begin with."""
+    listings = rows[rows["kind"] == "listed"][["first_index", "last_index", "synced_index", "commit_index"]].dropna()
+    if listings.empty:
+        return None
+    first, last, synced, committed = map(int, listings.iloc[-1])
+    log = MemberLog(first, last, synced, committed, [])
+    changes = rows[rows.index > listings.index[-1]][["kind", "first_index", "last_index", "term"]]
+    for kind, first, last, term in changes.itertuples(index=False):
+        match kind:
+            case "held" | "appended":
+                log.ranges.append((first, last, term))
+                log.last_index = last
+            case "truncated":
+                log.last_index, log.synced_index = first - 1, min(log.synced_index, first - 1)
+            case "synced":
+                log.synced_index = last
+            case "committed":
+                log.commit_index = last
+            case "compacted":
+                log.first_index = last + 1
+            case _:
+                pass  # a listing without its indexes
+    return log
+
+
+@checked(at_s=number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
+def plot_logs(run: Run, at_s: float | None = None, *, first_index: int | None = None, ax: Axes | None = None) -> Axes:
+    """Plots up to 20 entries of each member's log at one moment. Each entry is a box with its term's number and colour.
+
+    A box's border says whether the member has synced the entry, and whether it knows the entry to be committed. A
+    member that is down has the log that it recorded last.
+
+    Args:
+        run: A run, from `load_run`.
+        at_s: The moment, in seconds since the run began, such as a `sim.now_s`; by default the run's end.
+        first_index: The first log index to show. By default the plot ends with the longest log.
+        ax: The axes to draw on; by default those of a new pyplot figure.
+
+    Returns:
+        The axes.
+
+    Raises:
+        RunError: The run was recorded by release 2.3 or earlier.
+        ConfigError: `run` is not a run, `at_s` is negative or not finite, or `first_index` is no log index.
+    """
+    if first_index is not None and not (pd.api.types.is_integer(first_index) and first_index >= 1):
+        raise ConfigError(f"first_index={first_index!r:.80} is no log index: pass an integer from 1 on")
+    end = end_ns(require_parts(run))
+    at_ns = end if at_s is None else round(min(at_s * 1e9 + INSTANT_NS, end))
+    by_member: Any = run.logs.groupby("member", observed=True)
+    logs = {member: replay(rows[rows["t_change"] <= at_ns]) for member, rows in by_member}
+    longest = max((log.last_index for log in logs.values() if log), default=0)
+    first = first_index or max(1, longest - INDEXES_MAX + 1)
+    indexes = range(first, min(first + INDEXES_MAX, longest + 1))
+
+    axes, names, states = axes_for(ax, run, height=1.5 + 0.4 * max(2, len(logs))), [], set()
+    for lane, (member, log) in enumerate(logs.items()):
+        roles = [span.state for span in spans_of(run, member, end) if span.begin <= at_ns]
+        names.append(", ".join([f"member {member}", *roles[-1:]]).replace("_", "-"))
+        if log is None or log.last_index < first:
+            note = "not recorded at this time" if log is None else f"ends at index {log.last_index:,}"
+            axes.text(first - 0.4, lane, note, va="center", fontsize=8, color="#666666")
+        else:
+            states |= {_draw_entry(axes, lane, log, index) for index in indexes if index <= log.last_index}
+    axes.set_yticks(range(len(names)), map(literal, names))
+    ticks = indexes[:: math.ceil(len(str(longest)) / 4)]
+    axes.set_xticks(ticks, map(str, ticks))
+    axes.tick_params(length=0)
+    axes.spines[:].set_visible(False)
+    axes.set(xlim=(first - 0.6, first + max(len(indexes), 8) - 0.4), ylim=(len(names) - 0.4, -1), xlabel="log index")
+    axes.set_title(f"The logs at {at_ns / 1e9:,.3f} s, with each entry's term", loc="left", fontsize=10)
+    handles = [Patch(facecolor="white", label=state, **style) for state, style in STYLES.items() if state in states]
+    axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.01, 1), frameon=False, fontsize=8)
+    return axes
+
+
+def _draw_entry(axes: Axes, lane: int, log: MemberLog, index: int) -> str:
+    """Returns the entry's state."""
+    state, term = log.state_at(index), log.term_at(index) if index >= log.first_index else None
+    colour = "white" if term is None else TERM_COLOURS[term % len(TERM_COLOURS)]
+    axes.add_patch(Rectangle((index - 0.44, lane - 0.38), 0.88, 0.76, facecolor=colour, **STYLES[state]))
+    if term is not None:
+        axes.text(index, lane, str(term), ha="center", va="center", fontsize=9)
+    return state
