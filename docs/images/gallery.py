@@ -1,8 +1,9 @@
-"""The manual's pictures, from three recorded runs, and the run that its notebook reads.
+"""The manual's pictures, from recorded runs, and the run that its notebook reads.
 
 - `faults`: the leader's peer is killed, a leader is killed, a follower is cut off, and a leader pauses.
 - `messages`: under a light load, calls are dropped, a leader is cut off, and the next leader is killed.
 - `actors`: three durable actors train a model, and the trainer is killed twice.
+- `causes`: two simulations, for the parts of the latency and for the logs.
 - `notebook`: a sweep of drops, a killed leader, and a durable actor.
 
 `python docs/images/gallery.py` starts a Ray of its own, takes four minutes, and draws beside this file. With the name
@@ -25,7 +26,7 @@ from pathlib import Path
 
 import ray
 
-from raft_actors import analysis, faults, kv
+from raft_actors import analysis, faults, kv, simulate
 
 CLIENTS = 4
 HERE = Path(__file__).parent
@@ -184,8 +185,35 @@ def record_for_notebook() -> None:
     print(run)
 
 
+def draw_causes() -> None:
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        for inject in (
+            sim.faults.heal,
+            lambda: [sim.faults.slow_disk(member, 20) for member in range(3)],
+            lambda: sim.faults.delay((10, 15), method="append_entries"),
+            lambda: sim.faults.drop(request=0.05, method="submit"),
+        ):
+            inject()
+            for number in range(200):
+                store.put("n", number)
+            sim.faults.heal()
+    analysis.plot_breakdown(sim.run, by="fault").figure.savefig(HERE / "breakdown.png")
+
+    with simulate(seed=1) as sim:
+        store = sim.connect("c")
+        for number in range(3):
+            store.put("n", number)
+        sim.faults.partition([0, "c"], [1, 2, "d"])
+        store.submit_put("n", 3)
+        sim.connect("d").put("n", 4)
+        sim.sleep(3)
+    analysis.plot_logs(sim.run, at_s=3).figure.savefig(HERE / "logs.png")
+
+
 def main() -> None:
     runs = {"faults": draw_faults, "messages": draw_messages, "actors": draw_actors, "notebook": record_for_notebook}
+    runs["causes"] = draw_causes
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100_000_000, log_to_driver=False)
     for name in sys.argv[1:] or runs:
         runs[name]()
