@@ -89,7 +89,9 @@ def test_each_kill_has_its_election_and_the_worst_seed_decides_the_exit_code(
     tmp_path: Path, figures: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     judgements = (analysis.Judgement.OK, analysis.Judgement.ILLEGAL)
-    monkeypatch.setattr(analysis, "check_run", Mock(side_effect=[Mock(judgement=each) for each in judgements]))
+    monkeypatch.setattr(
+        analysis, "check_run", Mock(side_effect=[Mock(judgement=each, limits=[]) for each in judgements])
+    )
     result = bench("bench --simulate --seeds 2 --kill-leader 2 --rate 10", tmp_path, exit_code=1)
     elect, gap = json.loads(result.stdout)
     assert (elect["count_lowest"], gap["count_lowest"]) == (2, 2)
