@@ -151,7 +151,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
 
         loaded = with_cache(loaded)
         slowest = parts.slowest_operations(loaded)
-        table = parts.breakdown(loaded, list(dict.fromkeys(by)) or parts.default_grouping(loaded))
+        table = parts.breakdown(loaded, by or parts.default_grouping(loaded))
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     except ValueError as error:
@@ -162,7 +162,9 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
     if output != "table":
         click.echo(_dump(output, {"breakdown": _plain_rows(table), "slowest": _plain_rows(slowest)}))
         return
-    click.echo("What the median (p45 to p55) and the tail (the slowest 1 %) are made of\n")
+    click.echo(
+        "What the median (p45 to p55) and the tail (the slowest 1 %) are made of; parts below 1 % are left out\n"
+    )
     echo(*parts.breakdown_lines(table))
     click.echo(f"\nThe slowest operations\n\n{_text(slowest, 'none')}")
 

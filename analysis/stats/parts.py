@@ -33,7 +33,7 @@ from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_C
 CAUSES: Final = {
     "sent late": "the program invoked it after its due time",
     "client queue": "it waited in its client to be sent",
-    "lost calls": "a call to the leader got no answer, and was repeated",
+    "lost calls": "a call to the leader got no answer in time, and was repeated",
     "no leader": "it waited for an election",
     "finding leader": "the client was looking for the leader",
     "client network": "the way to the leader and back",
@@ -51,6 +51,8 @@ COLUMNS: Final = {cause: f"{cause.replace(' ', '_')}_ms" for cause in CAUSES}
 BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
 """The quantiles between which `breakdown` averages the operations."""
 SLOWEST_COUNT: Final = 10
+BATCHES_AHEAD_MAX: Final = 64
+"""How many of the batches ahead of an operation may share the blame for its time in the queue."""
 _RECORDED: Final = (
     *("batch", "batch_ahead", "log_index"),
     *("queued_us", "seeking_us", "lost_us", "server_wait_us", "apply_us"),
@@ -130,12 +132,16 @@ def _divide(run: Run, entries: pd.DataFrame) -> Any:
 
     assign("sent late", _floats(ops["t_invoke"] - ops["t_intended"]) / 1e6)
     # Whatever a client tries during an election is in vain, so none of that time is a lost call or a queue.
-    before_attempt, until_elected = queued + seeking + lost, _until_elected_ms(run)
-    met_election = until_elected > 0
-    assign("no leader", np.minimum(until_elected, before_attempt))
-    assign("finding leader", np.where(met_election, before_attempt - until_elected, seeking))
-    assign("client queue", queued, ~met_election)
-    assign("lost calls", lost, ~met_election)
+    before_attempt = queued + seeking + lost
+    until_leaderless, until_elected = (np.clip(ms, 0, before_attempt) for ms in _election_ms(run))
+    before_election = np.where(until_elected > 0, until_leaderless, before_attempt)
+    no_leader = np.fmax(until_elected - before_election, 0)
+    queued = np.minimum(queued, before_election)
+    lost = np.minimum(lost, before_election - queued)
+    assign("no leader", no_leader)
+    assign("finding leader", np.round(before_attempt - no_leader - queued - lost, 9))
+    assign("client queue", queued)
+    assign("lost calls", lost)
     assign("unanswered", left, ~np.isnan(queued) & np.isnan(applying))
     assign("client network", left - server_wait - applying)
     assign("applying", applying)
@@ -147,18 +153,24 @@ def _divide(run: Run, entries: pd.DataFrame) -> Any:
     return parts
 
 
-def _until_elected_ms(run: Run) -> Any:
-    """Returns the time from each invocation until the election of the leader that answered; NaN if no leader did."""
+def _election_ms(run: Run) -> tuple[Any, Any]:
+    """Returns two times from each invocation: until the member that answered last heard from an earlier leader, and
+    until it was elected. The second is NaN if no leader answered."""
     ops, events = run.ops, run.events[run.events["kind"] == "leader"]
     times, winners, terms = _floats(events["t_event"]), _floats(events["member"]), _floats(detail(events, "term"))
     elected_ns = pd.Series(times).groupby(terms).min().reindex(_floats(ops["term"])).to_numpy(copy=True)
     # The answer to a read names no term. Its server's last election before the answer stands in.
     servers = np.where(ops["term"].isna() & ~ops["consistency"].isin(["stale"]), _floats(ops["server"]), math.nan)
     returned_ns = _floats(ops["t_return"])
+    answered = run.rpcs["method"].isin(["append_entries"]) & run.rpcs["outcome"].isin(["ok"])
+    appends, heard_ns = run.rpcs.loc[answered, ["dst", "t_sent"]], np.full(len(ops), -math.inf)
     for member in np.unique(winners):
         won_ns, is_served = times[winners == member], servers == member
         elected_ns[is_served] = np.append(math.nan, won_ns)[np.searchsorted(won_ns, returned_ns[is_served])]
-    return (elected_ns - _floats(ops["t_invoke"])) / 1e6
+        sent_ns, has_won = _floats(appends["t_sent"])[_floats(appends["dst"]) == member], np.isin(elected_ns, won_ns)
+        heard_ns[has_won] = np.append(-math.inf, sent_ns)[np.searchsorted(sent_ns, elected_ns[has_won])]
+    invoked_ns = _floats(ops["t_invoke"])
+    return (heard_ns - invoked_ns) / 1e6, (elected_ns - invoked_ns) / 1e6
 
 
 # -- the log entries ---------------------------------------------------------------------------------------------------
@@ -197,7 +209,8 @@ def _replication(entries: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
     # Disks work in parallel, so only the one that completed the majority counts. That may be the leader's own.
     is_own_disk = committed["decided_by"] == entries["member"]
     call_ms = np.minimum((committed["call_us"] / 1000).mask(is_own_disk, whole_ms), whole_ms)
-    disk_ms = np.minimum(((synced - received) / 1e6).clip(lower=0).mask(is_own_disk, whole_ms), call_ms)
+    disk_ms = np.minimum(((synced - received) / 1e6).clip(lower=0).mask(is_own_disk, whole_ms), whole_ms)
+    call_ms = call_ms.mask(disk_ms > call_ms, disk_ms)  # a repeated call may have met a sync that was under way
     parts = {"delayed appends": whole_ms - call_ms, "member network": call_ms - disk_ms, "disk": disk_ms}
     return pd.DataFrame({"t_appended": appended["t_change"], "t_committed": committed["t_change"], **parts})
 
@@ -220,20 +233,29 @@ def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFra
 
 def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
     """Returns the position in `CAUSES` of each operation's cause."""
-    weights, each = np.nan_to_num(parts), np.arange(len(ops))
+    weights = np.nan_to_num(parts)
 
-    def pass_on(queue: str, causes: pd.Series[Any], ms_max: Any) -> None:
-        ms = np.minimum(weights[_POSITIONS[queue]], np.fmax(ms_max, 0))
-        weights[_POSITIONS[queue]] -= ms
-        weights[causes.fillna(0).to_numpy("int64"), each] += ms
+    def pass_on(queue: str, waiting: Any, causes: Any, ms_max: Any) -> None:
+        ms = np.minimum(weights[_POSITIONS[queue], waiting], np.fmax(ms_max, 0))
+        weights[_POSITIONS[queue], waiting] -= ms
+        weights[causes, waiting] += ms
 
-    pass_on("server queue", entries["cause_ahead"], entries["behind_ms_max"].to_numpy())
-    # A batch holds up the next one only once it has left the queue itself. Its oldest operation stands for it.
+    causes_ahead = entries["cause_ahead"].fillna(0).to_numpy("int64")
+    pass_on("server queue", np.arange(len(ops)), causes_ahead, entries["behind_ms_max"].to_numpy())
+
+    # A batch holds up later ones only once it has left the queue itself. Its oldest operation stands for it.
     after_queue = _POSITIONS["client queue"] + 1
-    own = {"cause": after_queue + weights[after_queue:].argmax(axis=0), "t_return": _floats(ops["t_return"])}
-    ahead = pd.DataFrame(own).groupby(_floats(ops["batch"])).first().reindex(_floats(ops["batch_ahead"]))
-    was_in_flight = ahead["t_return"].to_numpy() > _floats(ops["t_invoke"])  # both times are of one process
-    pass_on("client queue", ahead["cause"], np.where(was_in_flight, math.inf, 0))
+    causes, in_flight_ms = after_queue + weights[after_queue:].argmax(axis=0), weights[after_queue:].sum(axis=0)
+    oldest = pd.Series(np.arange(len(ops))).groupby(_floats(ops["batch"])).first()
+    ahead_of = oldest.reindex(_floats(ops["batch_ahead"])).fillna(-1).to_numpy("int64")
+    # Both times are of one process. The position -1, for no batch, finds the NaN.
+    invoked_ns, returned_ns = _floats(ops["t_invoke"]), np.append(_floats(ops["t_return"]), math.nan)
+    waiting = np.flatnonzero(returned_ns[ahead_of] > invoked_ns)
+    ahead = ahead_of[waiting]
+    for _ in range(BATCHES_AHEAD_MAX):
+        has_more_ahead = returned_ns[ahead_of[ahead]] > invoked_ns[waiting]
+        pass_on("client queue", waiting, causes[ahead], np.where(has_more_ahead, in_flight_ms[ahead], math.inf))
+        waiting, ahead = waiting[has_more_ahead], ahead_of[ahead[has_more_ahead]]
     return weights.argmax(axis=0)
 
 
@@ -245,6 +267,7 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
     operations, their mean latency and parts, and the `cause` of most of their time. A failure has its own latency."""
     parts = explain(run)
     ops, by = grouped_ops(run, by)
+    by = list(dict.fromkeys(by))
     if not by:
         raise ConfigError("a breakdown needs at least one column to group by: pass one, such as by='op'")
     ops = ops.loc[(ops["client"] != SETUP_CLIENT) & ops["latency_ms"].notna(), by]
@@ -268,7 +291,7 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
 def breakdown_lines(table: pd.DataFrame) -> Iterator[str]:
     """Yields a `breakdown` as text: a line for each row, and below it the parts of at least 1 %, largest first."""
     for row in table.to_dict("records"):
-        mean = f"{duration(row['latency_ms'])} in {counted(row['count'], 'operation')}"
+        mean = f"{duration(row['latency_ms'])}, the mean of {counted(row['count'], 'operation')}"
         yield f"{row['group']}, {row['band']}: {mean}; cause: {row['cause']}"
         parts = sorted(((row[column], cause) for cause, column in COLUMNS.items()), reverse=True)
         yield "    " + ", ".join(f"{cause} {duration(ms)}" for ms, cause in parts if ms > row["latency_ms"] / 100)

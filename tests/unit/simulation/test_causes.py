@@ -164,3 +164,43 @@ def test_an_earlier_run_is_rejected() -> None:
     run = analysis.load_run(ROOT / "docs" / "examples" / "recorded_run")
     with pytest.raises(RunError, match="record the run again"):
         analysis.explain(replace(run, meta=run.meta | {"format": 14}))
+
+
+def test_a_lost_call_is_the_cause_for_all_batches_behind_it() -> None:
+    with simulate(seed=3) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        sim.faults.drop(request=1, method="submit")
+        futures = [store.submit_put("k", 1)]
+        sim.sleep(0.01)
+        sim.faults.heal()
+        futures += [store.submit_put("k", number) for number in range(2100)]
+        futures[-1].result()
+    assert sim.run.ops["batch"].nunique() > 4
+    assert set(analysis.explain(sim.run)["cause"][1:]) == {"lost calls"}
+
+
+def test_the_time_under_the_old_leader_is_no_part_of_an_election() -> None:
+    with simulate(seed=3) as sim:
+        store = sim.connect(timeout_s=30)
+        store.put("k", 0)
+        sim.faults.drop(request=1, method="submit")
+        future = store.submit_put("k", 1)
+        sim.sleep(6)
+        sim.faults.kill("leader")
+        sim.faults.heal()
+        future.result()
+    parts = analysis.explain(sim.run).iloc[-1]
+    assert parts["cause"] == "lost calls"
+    assert 300 < parts["no_leader_ms"] < 1500
+
+
+def test_a_sync_that_outlasts_its_call_is_still_the_disk() -> None:
+    with simulate(seed=3) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        for member in range(3):
+            sim.faults.slow_disk(member, 600)
+        store.put("k", 1)
+        store.put("k", 2)
+    assert analysis.explain(sim.run)["cause"].iloc[-1] == "disk"
