@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.timing import Timing
@@ -454,8 +454,7 @@ class OperationReport:
     """None for a flush, and for an operation that the batcher never got."""
 
 
-@dataclass(frozen=True, slots=True)
-class EndedOperations:
+class EndedOperations(NamedTuple):
     """The outcomes of operations that ended together."""
 
     results: dict[Operation, Result]

@@ -43,6 +43,8 @@ def note_open_run(group: str, directory: str) -> None:
 
 
 def find_open_run(group: str) -> OpenRun | None:
+    if ray_internals.HEAD_STORAGE.find() is None:  # the doctor must still run, to say so
+        return None
     note = ray_internals.read_from_head(recorder_name(group))
     return None if note is None else OpenRun(*json.loads(note))
 
