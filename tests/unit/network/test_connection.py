@@ -54,6 +54,7 @@ def test_an_unknown_store_names_the_only_running_one(call: Any, monkeypatch: pyt
     monkeypatch.setattr(ray, "get_actor", Mock(side_effect=ValueError))
     monkeypatch.setattr(actors, "connection", lambda: None)
     monkeypatch.setattr(actors, "actor_names", lambda: names)
+    monkeypatch.setattr("raft_actors.network.ray_internals.read_from_head", lambda key: None)
     with pytest.raises(kv.errors.UnknownStore, match=r"no store 'default' runs.*the store 'jobs' does.*--name jobs\)"):
         call()
     names.append("raft:other:keeper")
