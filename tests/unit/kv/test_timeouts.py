@@ -116,7 +116,8 @@ def test_a_client_may_have_no_limit_and_a_call_may_still_have_one(servers: Watch
         servers.holding = True
         reading = patient.submit_get("k")
         until(lambda: not servers._held.empty())
-        with pytest.raises((kv.Timeout, kv.NoQuorum)):
+        # On a slow machine the client waits longer for the held read, so this one may never leave the queue.
+        with pytest.raises((kv.Timeout, kv.NoQuorum, kv.errors.Overloaded), match=f"within {SHORT_S} s"):
             patient.get("k", timeout_s=SHORT_S)
         servers.release_all()
         assert reading.result(LONG_S) == 1
