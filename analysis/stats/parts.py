@@ -210,7 +210,7 @@ def _replication(entries: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
     is_own_disk = committed["decided_by"] == entries["member"]
     call_ms = np.minimum((committed["call_us"] / 1000).mask(is_own_disk, whole_ms), whole_ms)
     disk_ms = np.minimum(((synced - received) / 1e6).clip(lower=0).mask(is_own_disk, whole_ms), whole_ms)
-    call_ms = call_ms.mask(disk_ms > call_ms, disk_ms)  # a repeated call may have met a sync that was under way
+    call_ms = np.where(disk_ms > call_ms, disk_ms, call_ms)  # a repeated call may have met a sync under way
     parts = {"delayed appends": whole_ms - call_ms, "member network": call_ms - disk_ms, "disk": disk_ms}
     return pd.DataFrame({"t_appended": appended["t_change"], "t_committed": committed["t_change"], **parts})
 
