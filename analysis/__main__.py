@@ -38,6 +38,7 @@ FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
 """The entries of the run's metadata that `summary` shows first."""
 SIMULATED_HEADLINE: Final = ("name", "cluster_size", "simulated", "seed", "complete")
+RUN: Final = click.argument("run", type=LocalPath(path_type=Path))
 MOMENT: Final = Number(checks.number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
 
 
@@ -78,7 +79,7 @@ def main() -> None:
 
 
 @main.command("summary")
-@click.argument("run", type=LocalPath(path_type=Path))
+@RUN
 @FORMAT
 @click.option(
     "--by",
@@ -129,7 +130,7 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
 
 
 @main.command("explain")
-@click.argument("run", type=LocalPath(path_type=Path))
+@RUN
 @FORMAT
 @click.option(
     "--by",
@@ -170,7 +171,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
 
 
 @main.command("trace")
-@click.argument("run", type=LocalPath(path_type=Path))
+@RUN
 @click.option("--start", type=MOMENT, metavar="SECONDS", help="Begin this many seconds after the run began.")
 @click.option("--end", type=MOMENT, metavar="SECONDS", help="End this many seconds after the run began.")
 @click.option(
@@ -210,7 +211,7 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
 
 
 @main.command("check", cls=Question)
-@click.argument("run", type=LocalPath(path_type=Path))
+@RUN
 @FORMAT
 @TIME_BUDGET
 @MEMORY_BUDGET
@@ -258,7 +259,7 @@ def check_command(
 
 
 @main.command("report")
-@click.argument("run", type=LocalPath(path_type=Path))
+@RUN
 @click.argument("other", required=False, type=LocalPath(path_type=Path))
 @click.option(
     "--output",

@@ -447,9 +447,10 @@ def _calls(row: Mapping[str, Any], keys: KeyIndex) -> Iterator[Call]:
 
 
 def _calls_of_delete_prefix(row: Mapping[str, Any], keys: KeyIndex, call: Callable[..., Call]) -> Iterator[Call]:
-    """Yields the deletes of one step. The first step removes any version, and a later one those up to `newest`.
+    """Yields a delete for each key in the range of one `delete_prefix` request, called a step.
 
-    No answer may have told on which side of `newest` a key was, so a later step also gets deletes of unknown outcome.
+    The first step deletes all its keys. A later step keeps a key whose version is above `newest`, because that key was
+    written after the first step. A key's version may be unknown, so a later step also gets deletes of unknown outcome.
     """
     scanned, newest = row["scanned"], _number(row.get("version"))
     is_range_known = row["status"] == Outcome.OK.value and "until" in scanned

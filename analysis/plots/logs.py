@@ -28,7 +28,7 @@ STYLES: Final[dict[str, dict[str, Any]]] = {
     "in a snapshot": {"edgecolor": "#B0B0B0", "linewidth": 0, "hatch": "////"},
 }
 INSTANT_NS: Final = 999
-"""The rows of one simulated microsecond are a nanosecond apart. A moment includes all of them."""
+"""Added to `at_s`, so that the plot includes simultaneous changes, which a simulation records 1 ns apart."""
 
 
 @dataclass(slots=True)
@@ -55,7 +55,7 @@ class MemberLog:
 
 
 def replay(rows: pd.DataFrame) -> MemberLog | None:
-    """Returns the log after these rows of one member; None if they hold no listing to begin with."""
+    """Rebuilds one member's log from its rows of `run.logs`. Returns None without a "listed" row to start from."""
     listings = rows[rows["kind"] == "listed"][["first_index", "last_index", "synced_index", "commit_index"]].dropna()
     if listings.empty:
         return None

@@ -248,7 +248,8 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
     causes, in_flight_ms = after_queue + weights[after_queue:].argmax(axis=0), weights[after_queue:].sum(axis=0)
     oldest = pd.Series(np.arange(len(ops))).groupby(_floats(ops["batch"])).first()
     ahead_of = oldest.reindex(_floats(ops["batch_ahead"])).fillna(-1).to_numpy("int64")
-    # Both times are of one process. The position -1, for no batch, finds the NaN.
+    # An operation and the batches ahead of it share one client's clock, so their times can be compared.
+    # Without a batch ahead, `ahead_of` is -1. That index selects the appended NaN, so the comparison is false.
     invoked_ns, returned_ns = _floats(ops["t_invoke"]), np.append(_floats(ops["t_return"]), math.nan)
     waiting = np.flatnonzero(returned_ns[ahead_of] > invoked_ns)
     ahead = ahead_of[waiting]
