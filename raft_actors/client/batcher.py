@@ -50,9 +50,9 @@ from raft_actors.client.operation import (
     ServerCall,
 )
 from raft_actors.client.pending_operations import PendingOperations
-from raft_actors.client.route import DISTANT_CALLS, WORK_MS, Route, ServerPace, TimeoutEstimator
+from raft_actors.client.route import REPEAT_MARGIN_MS, WORK_MS, Route, ServerPace, TimeoutEstimator
 from raft_actors.client.timing import Searches, Timing, with_search_begun, with_search_ended
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import OperationError
 from raft_actors.protocol.batches import (
     ClientId,
@@ -233,8 +233,8 @@ class Batcher:
         else:
             until_ms = None if call.silent else call.patient_until_ms
         pace = self._paces[call.member_id]
-        if until_ms is not None and pace.is_lossy and call.allows_quick_repeat:
-            return min(until_ms, pace.repeat_from_ms(call) or until_ms)
+        if until_ms is not None and (pace.is_lossy or call.is_likely_lost) and call.allows_quick_repeat:
+            return min(until_ms, pace.repeat_from_ms(call, self._timeouts.usual_ms) or until_ms)
         return until_ms
 
     def _stop_waiting_if_due(self, call: ServerCall, now_ms: int) -> None:
@@ -467,7 +467,7 @@ class Batcher:
         - A call with 100 operations is in flight. The batch waits until 100 are queued, or that call ends or is late.
         - 100 operations were just answered. The batch waits briefly for 100 more from their callers.
 
-        Both waits stop once `GATHERED_MAX` operations are queued, and are shorter for writes to a distant group.
+        Both waits stop once `GATHERED_MAX` operations are queued, and are shorter for a distant group.
         """
         # How many operations a batch may have. Commands are limited by the free part of the session's window.
         capacity = self._limits.batch_count_max
@@ -523,8 +523,8 @@ class Batcher:
                 self._number_attempt(batch, now_ms)
         pace, expected_ms = self._paces[member_id], self._timeouts.expected_ms
         pace.expire(now_ms)
-        is_distant = pace.is_distant and kind is OperationKind.COMMAND
-        gather_ms = self._timeouts.usual_ms // DISTANT_CALLS if is_distant else expected_ms
+        distant_calls = pace.distant_calls[kind]
+        gather_ms = self._timeouts.usual_ms // distant_calls if distant_calls else expected_ms
         timeout_ms = max(self._timeouts.ms, pace.patience_ms)
         call = ServerCall(
             number=next(self._numbers),
@@ -637,9 +637,8 @@ class Batcher:
                 if other.member_id == call.member_id:
                     other.patient_until_ms = max(other.patient_until_ms, other.began_ms + pace.patience_ms)
                     other.overdue_at_ms = max(other.overdue_at_ms, other.began_ms + pace.patience_ms)
-        if call.kind is OperationKind.COMMAND:
-            slots = self._pending[call.kind].slots[call.member_id]
-            slots.open_max = max(self._limits.calls_in_flight_max, DISTANT_CALLS if pace.is_distant else 0)
+        slots = self._pending[call.kind].slots[call.member_id]
+        slots.open_max = max(self._limits.calls_in_flight_max, pace.distant_calls[call.kind])
 
     def _overtake(self, call: ServerCall, later: ServerCall, now_ms: int) -> None:
         """Decide when an open call is presumed lost, given that `later` has succeeded."""
@@ -686,7 +685,9 @@ class Batcher:
                     self._session.learn(applied_index)
             case NotLeader(leader=hint):
                 self._route.note_not_leader(call.member_id, hint, now_ms)
-                if self._operations and not self._timeouts.is_quick:  # pause as long as answers take now
+                if self._timeouts.is_quick:
+                    self._note_lost_lookups(call, hint, now_ms)
+                elif self._operations:  # pause as long as answers take now
                     pause_ms = max(self._limits.backoff_ms_min, now_ms - call.began_ms)
                     self._pending[OperationKind.CONTACT].backoff.shorten(now_ms + pause_ms)
             case MachineStopped():
@@ -695,6 +696,19 @@ class Batcher:
                 self._reject_what_waits(partial(outcomes.superseded, why=why), now_ms)
             case _:
                 pass  # this server does not know the leader
+
+    def _note_lost_lookups(self, answered: ServerCall, hint: MemberId | None, now_ms: int) -> None:
+        """A follower has answered a lookup. If it was prompt, the open lookups at other followers are likely lost.
+
+        The leader that it names needs a quorum to answer, so it may just be slow, unless calls are being lost.
+        """
+        pace = self._paces[answered.member_id]
+        is_prompt = now_ms < answered.late_from_ms + REPEAT_MARGIN_MS
+        for lookup in [call for call in self._calls.values() if call.kind is OperationKind.CONTACT]:
+            if lookup.member_id != answered.member_id:
+                lookup.is_likely_lost = is_prompt and (lookup.member_id != hint or pace.is_lossy)
+            elif lookup.number < answered.number:
+                self._overtake(lookup, answered, now_ms)
 
     def _reject_what_waits(self, error_of: Callable[[Operation], OperationError], now_ms: int) -> None:
         """Fail all queued operations and retries, because no leader will accept them.
@@ -712,8 +726,10 @@ class Batcher:
         self, call: ServerCall, batch: PendingBatch, answer: Done | QueryDone, results: Sequence[Result], now_ms: int
     ) -> None:
         self._pending[call.kind].backoff.reset()
+        if self._pending[call.kind].lacks_space and batch.write_class is WriteClass.ORDINARY:
+            self._pending[call.kind].lacks_space = False
         return_ms = self._timeouts.usual_ms // RETURN_SHARE
-        if call.kind is OperationKind.COMMAND and self._paces[call.member_id].is_distant:
+        if self._paces[call.member_id].distant_calls[call.kind]:
             return_ms = min(return_ms, max(WORK_MS, len(results)))  # distance does not slow the callers down
         self._pending[call.kind].expect(len(results), now_ms + return_ms)
         if call.kind is not OperationKind.STALE:
@@ -725,12 +741,16 @@ class Batcher:
             return  # the batch may have ended long ago, and the group may have dropped the session since
         if batch.session is not None:
             batch.session.answered()
-        rest = batch.operations[len(results) :]  # a server may answer only the first queries of a batch
         ended = self._check_generations(batch, results, answer.cluster_id)
         self._end(ended, batch, call, answer)
         self._finish(batch)
-        if rest := [operation for operation in rest if operation.number in self._operations]:
-            self._pending[call.kind].retry(self._new_batch(call.kind, rest))
+        self._retry_in_new_batch(batch.operations[len(results) :])  # a server may answer only the first queries
+
+    def _retry_in_new_batch(self, operations: Iterable[Operation]) -> None:
+        """Retry those operations of an ended batch that are unfinished, ahead of the later writes of their keys."""
+        if rest := [operation for operation in operations if operation.number in self._operations]:
+            kind = rest[0].kind
+            self._pending[kind].retry(self._new_batch(kind, rest))
 
     def _check_generations(
         self, batch: PendingBatch, results: Sequence[Result], cluster_id: bytes
@@ -780,6 +800,8 @@ class Batcher:
                 self._expired(batch, applied_index)
             case LogFull(is_disk=is_disk, why=why):
                 batch.final = batch.final or partial(outcomes.no_space, is_disk=is_disk, why=why)
+                if batch.write_class is WriteClass.ORDINARY:
+                    batch.lacks_space = self._pending[call.kind].lacks_space = True
             case TooLarge(bytes_max=bytes_max):
                 batch.final = batch.final or partial(outcomes.too_large, bytes_max=bytes_max)
             case Unreadable() | SequenceTaken():
@@ -823,8 +845,9 @@ class Batcher:
         elif batch.final is None:
             self._pending[batch.kind].retry(batch)
         elif not batch.open and not batch.ended:
-            self._end(((operation, batch.final(operation)) for operation in batch.operations), batch)
+            self._end(((operation, batch.final(operation)) for operation in batch.rejected_operations), batch)
             self._give_up(batch, now_ms)
+            self._retry_in_new_batch(batch.operations)
 
     def _close_call(self, call_number: int) -> ServerCall | None:
         """Returns the open call with this number, and frees its slot. None: the call was closed before."""

@@ -40,8 +40,7 @@ class ClientLimits:
     call_ms: int = 2_000
     """How long a server may take to answer a call. Meanwhile the call occupies one of the few in-flight slots."""
     calls_in_flight_max: int = 2
-    """Maximum number of calls of one kind in flight to one server. A distant group may get three calls with writes
-    (route.py)."""
+    """Maximum number of calls of one kind in flight to one server. A distant group may get more (route.py)."""
     calls_overdue_max: int = 128
     """Maximum number of open calls including those presumed lost, and probes, which are sent while all calls to a
     server are overdue. This limits the memory that calls to a frozen server can use. It must allow for the calls that a

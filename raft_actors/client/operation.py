@@ -365,6 +365,8 @@ class PendingBatch:
     """Whether some attempt ended without a definite answer."""
     overloaded: bool = False
     """Whether the last rejection was due to overload rather than a missing leader."""
+    lacks_space: bool = False
+    """Whether the group has no space for the batch's ordinary writes."""
     final: Callable[[Operation], OperationError] | None = None
     """Set when a retry cannot help: builds the error to report if no open attempt succeeds."""
     flush_index: LogIndex = LogIndex(0)
@@ -380,7 +382,18 @@ class PendingBatch:
         """The write class of a batch of commands. A barrier write is exempt, because it adds nothing to the state."""
         if self.kind is OperationKind.URGENT:
             return WriteClass.URGENT
-        return WriteClass.EXEMPT if not self.operations or self.operations[0].is_exempt else WriteClass.ORDINARY
+        return WriteClass.EXEMPT if all(each.is_exempt for each in self.operations) else WriteClass.ORDINARY
+
+    @property
+    def rejected_operations(self) -> list[Operation]:
+        """The operations that fail with `final`. The others may be sent again in a batch of their own.
+
+        A full disk that rejects puts may still accept the deletes among them. But if an attempt at this batch can still
+        be applied, another batch could apply a delete a second time.
+        """
+        if self.can_still_happen or not self.lacks_space:
+            return self.operations
+        return [operation for operation in self.operations if not operation.is_exempt]
 
     @property
     def can_still_happen(self) -> bool:
@@ -420,6 +433,8 @@ class ServerCall:
     """When this call is presumed lost; None until it is overtaken. This time then replaces `patient_until_ms`."""
     is_missing: bool = False
     """Whether the call has been taken as a sign of loss (`ServerPace.miss`)."""
+    is_likely_lost: bool = False
+    """Whether another member's answer suggests that this lookup is lost, and not just slow."""
     is_direct: bool = False
     """Whether the caller makes this call on the fast path (direct.py). Such a call never gets a late answer."""
     sent_ns: int = 0

@@ -150,7 +150,8 @@ def deadline_passed(
     if batch is None and leader_known and operation.was_held_back:
         sentence = (
             f"the write was not accepted {within} and nothing happened, because it waited for this process's earlier "
-            "writes of the same key: try again, raise timeout_s, or check with `raft-kv status` that the leader answers"
+            "writes of the same key: try again, give all writes of a busy key the same, longer timeout_s, or check "
+            "with `raft-kv status` that the leader answers"
         )
         return _failed(Overloaded, operation, sentence)
     # If the operation was never sent although the leader is known, then it has waited behind other operations.
@@ -241,6 +242,8 @@ def no_space(operation: Operation, *, is_disk: bool, why: str) -> OperationError
     if is_disk:
         is_growth = operation.kind is OperationKind.COMMAND and not operation.is_exempt
         advice = "delete data, or free space on those disks" if is_growth else "free space on those disks"
+    if operation.is_exempt and operation.batch is not None and operation.batch.lacks_space:
+        advice = "it was sent together with writes that need more space, so check its key, and repeat it alone"
     sentence = f"no majority of the members has space for this write ({{tried}}), because {why}: {advice}"
     return _failed(DiskFull if is_disk else LogFull, operation, sentence)
 

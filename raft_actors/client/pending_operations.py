@@ -4,8 +4,8 @@ For example, 100 puts arrive while a call is in flight. They wait here, until th
 `take_batch`, which takes them out as the next batch. The batcher keeps one such queue for writes, one for linearizable
 reads, and so on.
 
-`WriteClass` says how full a disk may be before a write is rejected. A batch holds one class only, so that a delete is
-not rejected together with a put.
+`WriteClass` says how full a disk may be before a write is rejected. A full disk rejects a whole batch, so a delete
+shares a batch with puts only if it was held back (see below).
 
 Writes of one key keep their order. The group applies a batch in order, but two batches in either order, because the
 first may be lost and sent again. So a write is held back while its key is in an unfinished batch, or belongs to an
@@ -14,6 +14,7 @@ earlier write that is held back. Writes of other keys pass it.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import defaultdict, deque
 from collections.abc import Container, Iterable, Iterator
@@ -26,10 +27,41 @@ from raft_actors.core.types import MemberId
 from raft_actors.network.slots import Slots
 from raft_actors.retry import RetryTimer
 
-SPREAD_MS: Final = 1_000
-SPREAD_SHARE: Final = 10
-"""Deadlines in one batch differ by at most a second or a tenth of the shortest timeout, whichever is more. A batch is
-retried until its last deadline, and must not apply a write long after its caller gave up."""
+GRACE_MS: Final = 1_000
+HELD_GRACE_MS: Final = 10_000
+GRACE_SHARE: Final = 10
+"""A batch is retried until its last deadline, and must not apply a write long after its caller gave up. So that
+deadline is within each operation's *grace period*: a second after the operation's own deadline, or ten for a write that
+was held back, or a tenth of its timeout if that is more."""
+
+
+class _Constraints:
+    """What the operations of a new batch require of a further one.
+
+    A write that was held back requires less. Its key has one batch at a time, so each split would cost a round trip.
+    """
+
+    def __init__(self, *, may_mix_classes: bool) -> None:
+        self._may_mix_classes = may_mix_classes
+        self._last_deadline_ms = -math.inf
+        self._grace_until_ms = math.inf
+        self._is_exempt: bool | None = None
+        """None while either write class would do."""
+
+    def admit(self, operation: Operation) -> bool:
+        """Returns whether the operation may join the batch, and if so, adds its own constraints."""
+        grace_ms = max(HELD_GRACE_MS if operation.was_held_back else GRACE_MS, operation.timeout_ms // GRACE_SHARE)
+        grace_until_ms = min(self._grace_until_ms, operation.deadline_ms + grace_ms)
+        last_deadline_ms = max(self._last_deadline_ms, operation.deadline_ms)
+        if last_deadline_ms > grace_until_ms:
+            return False
+        fits_either_class = operation.is_exempt and operation.was_held_back and self._may_mix_classes
+        if not fits_either_class:
+            if self._is_exempt not in (None, operation.is_exempt):
+                return False
+            self._is_exempt = operation.is_exempt
+        self._last_deadline_ms, self._grace_until_ms = last_deadline_ms, grace_until_ms
+        return True
 
 
 class _Keys:
@@ -89,6 +121,8 @@ class PendingOperations:
         """The keys of the unfinished batches of writes. No key is in two of them."""
         self.again: list[PendingBatch] = []
         """Batches that need a retry."""
+        self.lacks_space = False
+        """Whether the group had no space for the latest ordinary writes. Deletes then get batches of their own."""
         self.take_again_ms = 0
         """When to call `take_batch` again, after it has given no batch but has left operations unread."""
         self.newest_batch: int | None = None
@@ -185,8 +219,7 @@ class PendingOperations:
 
         These operations are skipped, and keep their position in the queue:
 
-        - An operation of another write class than the batch's first, because a full disk rejects a batch by its class.
-        - An operation whose deadline is too far from the deadlines in the batch (`SPREAD_MS`).
+        - An operation whose deadline or write class does not fit the batch (`_Constraints`).
         - A later write to a key of a skipped operation, which it must not overtake.
 
         The batch ends before the operation that would exceed `batch_bytes_max` or `batch_keys_max`. An operation that
@@ -199,27 +232,18 @@ class PendingOperations:
         taken: list[Operation] = []
         skipped: list[Operation] = []
         skipped_keys = _Keys()
+        constraints = _Constraints(may_mix_classes=not self.lacks_space)
         while waiting and count_left > 0 and held_keys_left > 0:
             operation = waiting.popleft()
-            must_skip = skipped_keys.overlaps(operation) if skipped else False
-            if may_hold_back and not must_skip and self._must_hold_back(operation):
+            is_behind_skipped = skipped_keys.overlaps(operation) if skipped else False
+            if may_hold_back and not is_behind_skipped and self._must_hold_back(operation):
                 self._hold_back(operation)
                 held_keys_left -= len(operation.keys)
                 continue
             count_left -= 1
-            if not taken:
-                is_exempt, shortest_ms = operation.is_exempt, operation.timeout_ms
-                earliest_ms = latest_ms = operation.deadline_ms
-            elif must_skip or operation.is_exempt != is_exempt:
-                must_skip = True
-            elif not earliest_ms <= operation.deadline_ms <= latest_ms or operation.timeout_ms < shortest_ms:
-                # The operation widens the batch's range of deadlines, or shortens its shortest timeout.
-                from_ms, until_ms = min(earliest_ms, operation.deadline_ms), max(latest_ms, operation.deadline_ms)
-                timeout_ms = min(shortest_ms, operation.timeout_ms)
-                must_skip = until_ms - from_ms > max(SPREAD_MS, timeout_ms // SPREAD_SHARE)
-                if not must_skip:
-                    earliest_ms, latest_ms, shortest_ms = from_ms, until_ms, timeout_ms
-            if must_skip:
+            if is_behind_skipped:
+                operation.was_held_back = True
+            if is_behind_skipped or not constraints.admit(operation):
                 skipped.append(operation)
                 skipped_keys.add((operation,))
                 continue

@@ -33,11 +33,19 @@ REPEAT_MARGIN_MS: Final = 5
 """Added to the wait before a quick repeat, because a thread switch can double a response time of a millisecond."""
 LOCAL_READS: Final = frozenset({OperationKind.STALE, OperationKind.LEASE_READ})
 """A server answers these alone, so they stay quick while all other calls wait for a disk or a follower."""
+READS: Final = LOCAL_READS | {OperationKind.READ}
 WORK_MS: Final = 10
 """The CPU work of a call and of its callers, on idle machines."""
-DISTANT_CALLS: Final = 3
+DISTANT_WRITES: Final = 3
 """Calls with writes in flight to a distant group: as many as a leader has appends in flight by default. A further
 call would only wait there."""
+DISTANT_MS: Final = DISTANT_WRITES * WORK_MS
+DISTANT_READS: Final = 5
+"""Calls with reads in flight to a distant server."""
+QUEUED_FACTOR: Final = 1.25
+QUEUE_REMEMBERED_MS: Final = 10_000
+"""A distant read that takes a quarter longer than the fastest has probably waited in a queue. More calls would lengthen
+that queue, so the client sends no more than usual for this long."""
 RECENT_ANSWER_MS: Final = 15_000
 """How long after its latest answer a silent leader may merely be overloaded: three default timeouts of an operation."""
 
@@ -216,10 +224,11 @@ class ServerPace:
         self._first_slow_ms_max = 2 * limits.call_ms
         self.patience_ms = 0
         """The least timeout of a call: twice the time that the latest answer took, within the limits of `answered`."""
-        self.is_distant = False
-        """Whether writes are steadily slow, but not as slow as a timeout."""
+        self.distant_calls = dict.fromkeys(OperationKind, 0)
+        """How many calls of a kind may overlap because they are steadily slow; 0 if the group is not distant."""
         self._missing: dict[int, int] = {}
         """By number, the calls that seem lost, each with the `_answer_count` at which it is forgotten."""
+        self._queue_until_ms = 0
         self._answer_count = 0
         self._answered_ms = 0
         self._repeat_counts = {False: 0, True: 0}
@@ -249,11 +258,22 @@ class ServerPace:
         if is_success:
             times = self._times[call.kind]
             times.add(took_ms, now_ms)
-            if call.kind is OperationKind.COMMAND:
-                is_slow = DISTANT_CALLS * WORK_MS <= took_ms < self._attempt_ms
-                self.is_distant = is_slow and len(times) >= RECENT_COUNT_MIN and times.depth(WORK_MS) >= DISTANT_CALLS
+            self.distant_calls[call.kind] = self._judge_distance(call.kind, took_ms, now_ms)
         if self._missing:
             self._missing = {number: until for number, until in self._missing.items() if until > self._answer_count}
+
+    def _judge_distance(self, kind: OperationKind, latest_ms: int, now_ms: int) -> int:
+        """Returns the new `distant_calls` of a kind. Distance delays all answers alike, and a queue does not."""
+        times = self._times[kind]
+        if not DISTANT_MS <= latest_ms < self._attempt_ms or len(times) < RECENT_COUNT_MIN:
+            return 0
+        if kind is OperationKind.COMMAND:
+            return DISTANT_WRITES if times.depth(WORK_MS) >= DISTANT_WRITES else 0
+        if kind not in READS or times.fastest_ms < DISTANT_MS:
+            return 0
+        if latest_ms > QUEUED_FACTOR * times.fastest_ms:
+            self._queue_until_ms = now_ms + QUEUE_REMEMBERED_MS
+        return 0 if now_ms < self._queue_until_ms else DISTANT_READS
 
     def expire(self, now_ms: int) -> None:
         """Forget a slow answer that came long ago, because it would delay a failover."""
@@ -270,17 +290,18 @@ class ServerPace:
         """Record that a missing call was answered, and so was only slow."""
         self._missing.pop(call.number, None)
 
-    def repeat_from_ms(self, call: ServerCall) -> int | None:
+    def repeat_from_ms(self, call: ServerCall, usual_ms: int) -> int | None:
         """Returns when an unanswered call may get a quick repeat; None: not for now.
 
         The wait follows the median. The members lose calls too, and the few answers that this delays would dominate a
-        mean and a deviation.
+        mean and a deviation. A new leader has no median yet, so `usual_ms`, the mean of all servers, stands in for it.
         """
         times, repeat_count = self._times[call.kind], self._repeat_counts[call.kind in LOCAL_READS]
         repeats_max = HEAVY_LOSS_REPEATS_MAX if len(self._missing) > HEAVY_LOSS_COUNT else REPEATS_MAX
-        if not times or repeat_count >= repeats_max or self.is_busy:
+        if repeat_count >= repeats_max or self.is_busy:
             return None
-        wait_ms = (2 * times.median_ms + REPEAT_MARGIN_MS) << repeat_count
+        typical_ms = times.median_ms if times else usual_ms
+        wait_ms = (2 * typical_ms + REPEAT_MARGIN_MS) << repeat_count
         return call.began_ms + wait_ms + len(call.data) // BYTES_PER_MS
 
     def repeated(self, call: ServerCall) -> None:

@@ -72,6 +72,10 @@ class RecentTimes:
             self._took_ms.popleft()
 
     @property
+    def fastest_ms(self) -> int:
+        return min(self._took_ms)
+
+    @property
     def median_ms(self) -> int:
         return sorted(self._took_ms)[len(self._took_ms) // 2]
 
@@ -80,7 +84,7 @@ class RecentTimes:
 
         For example, a fastest duration of 40 ms and a median of 50 ms give 40 / 10 = 4. With 3 ms and 20 ms, it is 0.
         """
-        wait_ms = min(self._took_ms)
+        wait_ms = self.fastest_ms
         return wait_ms // max(work_ms_min, self.median_ms - wait_ms)
 
 

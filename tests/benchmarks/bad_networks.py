@@ -1,6 +1,6 @@
 """Compares the client of two trees under loss, distance and overload, with the trials of network_trials.py.
 
-A simulated trial has the same result on every machine. The trial "ray" repeats the trials of loss on Ray, to check that
+A simulated trial has the same result on every machine. The trial "ray" repeats some of them on Ray, to check that
 they point in the same direction there.
 """
 
@@ -28,35 +28,50 @@ class Row(NamedTuple):
     title: str
     trial: str
     figure: str
-    must: float | None = None
-    """How many times better than the base the figure must be. The base is the last commit with release 2.2's client."""
-    aim: float | None = None
+    must: float = 0.9
+    """How many times better than the base the figure must be. The base is the last commit with release 2.3's client."""
+    aim: float = 1
 
 
 ROWS: Final = (
-    Row("5 % loss, 50 operations a second: p99, ms", "loss-5", "p99", 3, 8),
-    Row("10 % loss: p90, ms", "loss-10", "p90", 2.5, 8),
-    Row("20 % loss: p90, ms", "loss-20", "p90", 1.5, 8),
+    Row("5 % loss, 50 operations a second: p99, ms", "loss-5", "p99"),
+    Row("10 % loss: p90, ms", "loss-10", "p90"),
+    Row("20 % loss: p90, ms", "loss-20", "p90"),
     Row("20 % loss: failed operations of all seeds", "loss-20", "failed"),
-    Row("5 % loss, a blocking caller: calls a second", "blocking", "rate", 3, 8),
+    Row("5 % loss, a blocking caller: calls a second", "blocking", "rate"),
+    Row("a failover under 10 % loss: median behind the first client, ms", "failover", "p50", 2, 5),
+    Row("the same: p90, ms", "failover", "p90", 2.5, 5),
+    Row("the same: failed puts of all seeds", "failover", "failed"),
+    Row("a busy key, timeouts of 5 and 10 s: failed appends of all seeds", "busy-key", "appends failed"),
+    Row("a busy key, puts and deletes: failed writes of all seeds", "busy-key", "deletes failed"),
     Row("distance, a lone put: median, ms", "distance", "lone"),
-    Row("distance, 50 puts a second: median, ms", "distance", "put", 1.2, 1.5),
+    Row("distance, 50 puts a second: median, ms", "distance", "put"),
     Row("the same, 2 s after the distance began", "distance", "early put"),
     Row("distance, 50 gets a second: median, ms", "distance", "get"),
-    Row("overload at 30 ms: puts a second", "overload", "rate", 0.95, 1),
-    Row("the same, in the last 10 s", "overload", "last rate", 0.95, 1),
-    Row("overload at 30 ms and 5 % loss: puts a second", "overload-loss", "rate", 0.85, 1),
-    Row("the same, in the last 10 s", "overload-loss", "last rate", 0.85, 1),
+    Row("a distant client, 100 gets a second: p90, ms", "distant-client", "p90", aim=74 / 50),
+    Row("the same, at random times", "distant-client", "random p90"),
+    Row("4 such clients, and overload at 10 ms: p90, ms", "few-readers", "p90"),
+    Row("16 such clients, and overload at 2 ms: p90, ms", "many-readers", "p90"),
+    Row("overload at 30 ms: puts a second", "overload", "rate"),
+    Row("the same, in the last 10 s", "overload", "last rate"),
+    Row("overload at 30 ms and 5 % loss: puts a second", "overload-loss", "rate"),
+    Row("the same, in the last 10 s", "overload-loss", "last rate"),
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
-    Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls", 0.85, 1),
-    Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls", 0.85, 1),
-    Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls", 0.85, 1),
-    Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99", 1),
-    Row("on Ray, 10 % loss: p90, ms", RAY, "0.1 p90", 1),
-    Row("on Ray, 20 % loss: p90, ms", RAY, "0.2 p90", 1),
+    Row("the same: lookups of the leader", "collapse-3", "lookups", 1),
+    Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
+    Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
+    Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
+    Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99"),
+    Row("on Ray, 10 % loss: p90, ms", RAY, "0.1 p90"),
+    Row("on Ray, 20 % loss: p90, ms", RAY, "0.2 p90"),
     Row("on Ray, 20 % loss: failed operations of all turns", RAY, "0.2 failed"),
-    Row("on Ray, 5 % loss, a blocking caller: calls a second", RAY, "rate", 1),
+    Row("on Ray, 5 % loss, a blocking caller: calls a second", RAY, "rate"),
+    Row("on Ray, a failover under 10 % loss: median behind the first client, ms", RAY, "failover p50"),
+    Row("the same: p90, ms", RAY, "failover p90"),
+    Row("the same: failed puts of all turns", RAY, "failover failed"),
+    Row("on Ray, a busy key, timeouts of 5 and 10 s: failed appends of all turns", RAY, "appends failed"),
+    Row("on Ray, a busy key, puts and deletes: failed writes of all turns", RAY, "deletes failed"),
 )
 
 

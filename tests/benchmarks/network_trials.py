@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -28,6 +28,8 @@ MIXED: Final = ("put", "get")
 STEP_MS: Final = (0.1, 0.3)
 """What a server needs for each call, unless it is overloaded."""
 BUSY_CLIENTS: Final = 64
+FAILOVERS: Final = 25
+BUSY_KEY_WRITES: Final = 2_000
 
 Figures = dict[str, float]
 
@@ -56,26 +58,26 @@ class Load:
         key = str(self._rng.randrange(1000))
         return store.get(key) if self._rng.choice(ops) == "get" else store.put(key, VALUE)
 
-    async def _one(self, store: kv.Client, ops: Sequence[str]) -> None:
+    async def one(self, store: kv.Client, ops: Sequence[str]) -> None:
         with self._timed():
             await self._call(store.aio, ops)
 
     async def steady(
-        self, store: kv.Client, seconds: float, ops: Sequence[str] = MIXED, *, is_random: bool = False
+        self, store: kv.Client, seconds: float, ops: Sequence[str] = MIXED, *, rate: int = RATE, is_random: bool = False
     ) -> None:
-        """Begins `RATE` operations a second, however slowly the store answers: evenly, or at random times."""
+        """Begins `rate` operations a second, however slowly the store answers: evenly, or at random times."""
         due_s = self._now_s()
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(round(RATE * seconds)):
-                tasks.create_task(self._one(store, ops))
-                due_s += self._rng.expovariate(RATE) if is_random else 1 / RATE
+            for _ in range(round(rate * seconds)):
+                tasks.create_task(self.one(store, ops))
+                due_s += self._rng.expovariate(rate) if is_random else 1 / rate
                 await asyncio.sleep(due_s - self._now_s())
 
     async def one_by_one(self, store: kv.Client, seconds: float) -> None:
         until_s = self._now_s() + seconds
         await asyncio.sleep(self._rng.random() / 20)
         while self._now_s() < until_s:
-            await self._one(store, ["put"])
+            await self.one(store, ["put"])
 
     def blocking(self, store: kv.Client, seconds: float, ops: Sequence[str] = MIXED) -> None:
         until_s = self._now_s() + seconds
@@ -84,12 +86,29 @@ class Load:
                 self._call(store, ops)
 
     def latencies(self) -> Figures:
-        took_ms = sorted(self.took_ms)
-        percentiles = {f"p{each}": took_ms[math.ceil(each / 100 * len(took_ms)) - 1] for each in (50, 90, 99)}
-        return percentiles | {"failed": len(took_ms) - len(self.succeeded_at_s)}
+        return percentiles(self.took_ms) | {"failed": len(self.took_ms) - len(self.succeeded_at_s)}
 
     def rate(self, from_s: float, until_s: float) -> float:
         return sum(from_s <= at_s < until_s for at_s in self.succeeded_at_s) / (until_s - from_s)
+
+
+def percentiles(values: Sequence[float]) -> Figures:
+    return {f"p{each}": sorted(values)[math.ceil(each / 100 * len(values)) - 1] for each in (50, 90, 99)}
+
+
+def behind_the_first(loads: Sequence[Load]) -> Figures:
+    """How much longer than the first operation of their load the others took."""
+    behind_ms = [took_ms - load.took_ms[0] for load in loads for took_ms in load.took_ms[1:]]
+    return percentiles(behind_ms) | {"failed": sum(load.latencies()["failed"] for load in loads)}
+
+
+def mixed_writes(store: kv.Client) -> Figures:
+    """Begins many writes of one key at once: appends with alternating timeouts, then alternating puts and deletes."""
+    numbers = range(BUSY_KEY_WRITES)
+    appends = [store.submit_append("log", b"x", timeout_s=10 if number % 2 else 5) for number in numbers]
+    figures = {"appends failed": float(sum(future.exception() is not None for future in appends))}
+    writes = [store.submit_delete("flag") if number % 2 else store.submit_put("flag", 1) for number in numbers]
+    return figures | {"deletes failed": sum(future.exception() is not None for future in writes)}
 
 
 # -- simulated --------------------------------------------------------------------------------------------------------
@@ -107,9 +126,9 @@ class Trial:
             store.put("warm", 0, timeout_s=30)
         sim.gather(self.new_load().steady(self.store, 2 if clients == 1 else 0))
 
-    def steady(self, seconds: float, ops: Sequence[str] = MIXED, *, is_random: bool = False) -> Figures:
+    def steady(self, seconds: float, ops: Sequence[str] = MIXED, **options: Any) -> Figures:
         load = self.new_load()
-        self.sim.gather(*(load.steady(store, seconds, ops, is_random=is_random) for store in self.stores))
+        self.sim.gather(*(load.steady(store, seconds, ops, **options) for store in self.stores))
         return load.latencies()
 
     def drop(self, share: float) -> None:
@@ -176,6 +195,42 @@ def distance(seed: int) -> Figures:
         return {"put": put["p50"], "early put": early["p50"], "get": get["p50"], "lone": lone.latencies()["p50"]}
 
 
+def distant_client(seed: int) -> Figures:
+    """The members are close together, and 20 ms from the client."""
+    with simulated(seed) as trial:
+        trial.sim.faults.delay((20, 20), method="query")
+        trial.steady(1, ["get"], rate=100)
+        even, uneven = (trial.steady(3, ["get"], rate=100, is_random=each) for each in (False, True))
+        return {"p90": even["p90"], "random p90": uneven["p90"]}
+
+
+def overloaded_readers(clients: int, call_ms: float, seed: int) -> Figures:
+    """Distant clients each make 100 gets a second. Suddenly each call costs the server `call_ms`."""
+    with simulated(seed, members=1, clients=clients) as trial:
+        trial.sim.faults.delay((20, 20), method="query")
+        trial.steady(1, ["get"], rate=100)
+        trial.overload(call_ms, Random(seed))
+        return trial.steady(10, ["get"], rate=100, is_random=True)
+
+
+def busy_key(seed: int) -> Figures:
+    with simulated(seed) as trial:
+        return mixed_writes(trial.store)
+
+
+def failover(seed: int, count: int = FAILOVERS) -> Figures:
+    """Four clients each make a put just after the leader is killed, under a loss of 10 %. The figures say how long
+    after the first client the others are answered, in `count` simulations."""
+    loads = []
+    for each in range(seed * count, (seed + 1) * count):
+        with simulated(each, clients=4) as trial:
+            trial.drop(0.1)
+            trial.sim.faults.kill("leader")
+            loads.append(trial.new_load())
+            trial.sim.gather(*(loads[-1].one(store, ["put"]) for store in trial.stores))
+    return behind_the_first(loads)
+
+
 def overload(members: int, call_ms: float, share: float, seed: int) -> Figures:
     """Each client makes one put after another. Suddenly each call costs a server `call_ms`, for 30 s."""
     with simulated(seed, members, BUSY_CLIENTS) as trial:
@@ -185,9 +240,10 @@ def overload(members: int, call_ms: float, share: float, seed: int) -> Figures:
         tasks = [sim.spawn(load.one_by_one(store, calm_s + 30)) for store in trial.stores]
         sim.sleep(calm_s)
         trial.overload(call_ms, Random(seed))
-        began_s = sim.now_s
+        began_s, calls = sim.now_s, trial.count_calls()
         sim.gather(*tasks)
-        return {"rate": load.rate(began_s, began_s + 30), "last rate": load.rate(began_s + 20, began_s + 30)}
+        rates = {"rate": load.rate(began_s, began_s + 30), "last rate": load.rate(began_s + 20, began_s + 30)}
+        return rates | {"lookups": calls.count("query")}
 
 
 def slow_disks(disk_ms: tuple[int, int], seed: int) -> Figures:
@@ -213,7 +269,7 @@ def paused_leader(seed: int) -> Figures:
 
 
 def on_ray(seconds: float, seed: int) -> Figures:
-    """The trials `loss` and `blocking`, with a Ray and a store of their own."""
+    """The trials `loss`, `blocking`, `busy_key` and `failover`, with a Ray and a store of their own."""
     from raft_actors.kv.cli.demo_setup import ray_running
 
     figures = {}
@@ -233,13 +289,40 @@ def on_ray(seconds: float, seed: int) -> Figures:
         inject.drop(request=0.05, reply=0.05)
         load, began_s = Load(time.monotonic, seed), time.monotonic()
         load.blocking(store, seconds)
-        return figures | {"rate": load.rate(began_s, time.monotonic())}
+        figures["rate"] = load.rate(began_s, time.monotonic())
+        inject.heal()
+        figures |= mixed_writes(store)
+        loads = [asyncio.run(_failover_on_ray(inject, number)) for number in range(round(seconds / 2) or 1)]
+        return figures | {f"failover {name}": value for name, value in behind_the_first(loads).items()}
+
+
+async def _failover_on_ray(inject: faults.Faults, number: int) -> Load:
+    load = Load(time.monotonic, number)
+    with ExitStack() as stack:
+        stores = [stack.enter_context(kv.connect("bad-network", label=f"c{number}-{each}")) for each in range(4)]
+        for store in stores * 20:
+            await store.aio.put("warm", 0, timeout_s=30)
+        leader = inject.pick("leader")
+        inject.drop(request=0.1, reply=0.1)
+        inject.kill(leader, stay_down=True)
+        await asyncio.gather(*(load.one(store, ["put"]) for store in stores))
+    inject.heal()
+    inject.restart(leader)
+    async with asyncio.timeout(120):
+        while kv.status("bad-network").members[leader].role != "follower":
+            await asyncio.sleep(0.2)
+    return load
 
 
 TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     **{f"loss-{round(100 * share)}": partial(loss, share) for share in (0.05, 0.1, 0.2)},
     "blocking": partial(blocking, 0.05),
+    "failover": failover,
+    "busy-key": busy_key,
     "distance": distance,
+    "distant-client": distant_client,
+    "few-readers": partial(overloaded_readers, 4, 10),
+    "many-readers": partial(overloaded_readers, 16, 2),
     "overload": partial(overload, 1, 30, 0),
     "overload-loss": partial(overload, 1, 30, 0.05),
     "collapse": partial(overload, 1, 45, 0),

@@ -1,4 +1,4 @@
-"""The table of the client on a bad network, and three of its trials as tests of the whole client."""
+"""The table of the client on a bad network, and some of its trials as tests of the whole client."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.benchmarks.bad_networks import target_rows
 def test_a_higher_rate_and_a_lower_latency_are_better_and_a_failure_misses_the_target() -> None:
     rows = target_rows(
         {
-            "loss-20": {"base": [{"p90": 900, "failed": 0}], "here": [{"p90": 300, "failed": 1}]},
-            "blocking": {"base": [{"rate": 10}], "here": [{"rate": 20}]},
+            "loss-20": {"base": [{"p90": 900, "failed": 0}], "here": [{"p90": 950, "failed": 1}]},
+            "blocking": {"base": [{"rate": 10}], "here": [{"rate": 8}]},
             "collapse": {"base": [{"last rate": 0}], "here": [{"last rate": 20}]},
         }
     )
     judged = [(row["times better"], row["reached"]) for row in rows]
-    assert judged == [("3.00", "must"), ("-", "MISSED"), ("2.00", "MISSED"), ("-", "-")]
+    assert judged == [("0.95", "must"), ("-", "MISSED"), ("0.80", "MISSED"), ("-", "-")]
 
 
 @pytest.mark.long
@@ -35,3 +35,13 @@ def test_a_blocking_caller_does_not_wait_for_a_timeout_at_each_loss() -> None:
 def test_concurrent_puts_to_a_distant_group_take_about_as_long_as_a_lone_put() -> None:
     figures = network_trials.distance(seed=0)
     assert max(figures["early put"], figures["put"]) <= 1.25 * figures["lone"]
+
+
+@pytest.mark.long
+def test_the_reads_of_a_distant_client_take_about_one_round_trip() -> None:
+    assert network_trials.distant_client(seed=0)["p90"] <= 50
+
+
+@pytest.mark.long
+def test_no_mixed_write_of_a_busy_key_fails() -> None:
+    assert network_trials.busy_key(seed=0) == {"appends failed": 0, "deletes failed": 0}

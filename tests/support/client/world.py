@@ -141,8 +141,10 @@ class Rig:
     def _draw(self) -> ClientId:
         return ClientId(next(self._ids).to_bytes(16, "big"))
 
-    def submit(self, command: bytes = b"x", timeout_ms: int = 5_000, keys: Collection[str] = ()) -> int:
-        return self._begin(OperationKind.COMMAND, command, timeout_ms, keys)
+    def submit(
+        self, command: bytes = b"x", timeout_ms: int = 5_000, keys: Collection[str] = (), *, is_exempt: bool = False
+    ) -> int:
+        return self._begin(OperationKind.COMMAND, command, timeout_ms, keys=keys, is_exempt=is_exempt)
 
     def submit_directly(self, command: bytes, timeout_ms: int, *, is_revoked: bool, keys: Collection[str] = ()) -> int:
         """Submits on the fast path. With `is_revoked`, the batcher takes the attempt over before it is answered."""
@@ -176,9 +178,9 @@ class Rig:
     def stale(self, request: bytes = b"?", timeout_ms: int = 5_000) -> int:
         return self._begin(OperationKind.STALE, request, timeout_ms)
 
-    def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int, keys: Collection[str] = ()) -> int:
+    def _begin(self, kind: OperationKind, request: bytes, timeout_ms: int, **fields: Any) -> int:
         self._numbers += 1
-        self.batcher.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, self._numbers, keys=keys)])
+        self.batcher.begin([Operation(kind, request, timeout_ms, self.now_ms + timeout_ms, self._numbers, **fields)])
         return self._numbers
 
     def pump(self) -> None:

@@ -16,7 +16,8 @@ import pytest
 from raft_actors.application.settings import SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
-from raft_actors.protocol.application_messages import Overloaded
+from raft_actors.core.types import WriteClass
+from raft_actors.protocol.application_messages import LogFull, Overloaded
 from tests.support.client.world import FakeGroup, Rig, applied
 
 EFFECTS = ("deliver", "lose", "mute", "fail", "break", "reject", "hold")
@@ -62,7 +63,7 @@ class Scenario:
         if blocks:
             number = rig.submit_directly(command, timeout_ms, is_revoked=self.rng.random() < 0.4, keys=keys)
         else:
-            number = rig.submit(command, timeout_ms, keys)
+            number = rig.submit(command, timeout_ms, keys, is_exempt=self.rng.random() < 0.3)
         self.asked.append((command, rig, number))
         return number
 
@@ -95,7 +96,8 @@ class Scenario:
             case "wait":
                 group.stamp_ms += rng.choice((10, 400, 4_000, 3_600_000))
             case "reject":
-                group.rejection = rng.choice((None, Overloaded()))
+                group.rejection = rng.choice((None, Overloaded(), LogFull(is_disk=True, why="")))
+                group.rejected_classes = rng.choice(({WriteClass.ORDINARY}, set(WriteClass)))
             case "deliver":
                 rng.shuffle(rig.held)
                 rig.deliver_held()

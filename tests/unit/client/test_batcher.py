@@ -13,7 +13,7 @@ import pytest
 from raft_actors.client.batcher import GATHERED_MAX, RETURN_SHARE
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind
-from raft_actors.core.types import LogIndex, Term
+from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, Timeout
 from raft_actors.protocol.application_messages import LogFull as ServerLogFull
 from raft_actors.protocol.application_messages import Overloaded as ServerOverloaded
@@ -759,3 +759,66 @@ class TestOperationsThatBeginTogether:
         for at_ms in sorted({ms - early for ms in timeouts_ms for early in (0, 1)}):
             rig.pass_time(began_ms + at_ms - rig.now_ms)
             assert {-n for n in rig.outcomes if n < 0} == {n for n, ms in enumerate(timeouts_ms, 1) if ms <= at_ms}
+
+
+class TestBusyKey:
+    @staticmethod
+    def held_back(*writes: tuple[bytes, int]) -> tuple[Rig, list[int]]:
+        """Begins these (command, timeout_ms) behind a write of their key, and answers that write."""
+        rig = Rig().connected()
+        rig.group.rejected_classes = {WriteClass.ORDINARY}
+        rig.effect = lambda _: "hold"
+        rig.submit(b"ahead", keys="k")
+        rig.pump()
+        numbers = [rig.submit(command, ms, "k", is_exempt=command == b"delete") for command, ms in writes]
+        rig.pump()
+        rig.deliver_held()
+        return rig, numbers
+
+    def test_mixed_writes_share_a_batch_in_their_order(self) -> None:
+        writes = [(b"delete", 5_000), (b"put", 10_000)] * 50
+        rig, _ = self.held_back(*writes)
+        rig.deliver_held()
+        assert applied(rig)[2:] == [command for command, _ in writes]
+
+    @pytest.mark.parametrize(("other_ms", "is_joined"), [(11_000, True), (11_001, False), (3_600_000, False)])
+    def test_a_write_outlives_its_deadline_by_at_most_ten_seconds(self, other_ms: int, is_joined: bool) -> None:
+        rig, (short, other) = self.held_back((b"short", 1_000), (b"other", other_ms))
+        assert len(attempt_at(rig.held[0])[1].commands) == 1 + is_joined
+        rig.effect = lambda _: "fail"
+        rig.pass_time(1_000)
+        assert rig.result(short).outcome == "unknown"
+        rig.pass_time(9_999)
+        assert other not in rig.outcomes
+        rig.pass_time(1)
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(5_000)
+        rig.deliver_held()
+        assert b"short" not in applied(rig)
+
+    def test_a_delete_is_sent_again_without_the_puts_that_lack_space_and_keeps_its_place(self) -> None:
+        rig, (put, delete) = self.held_back((b"put", 5_000), (b"delete", 5_000))
+        rig.submit(b"later", keys="k")
+        rig.group.rejection = ServerLogFull(is_disk=True, why="")
+        rig.deliver_held()
+        assert (rig.result(put).outcome, len(rig.held)) == ("not_done", 1)
+        rig.deliver_held()
+        assert isinstance(rig.result(delete), bytes)
+        rig.group.rejection = None
+        rig.deliver_held()
+        assert applied(rig)[2:] == [b"delete", b"later"]
+
+    def test_a_delete_that_may_be_applied_is_not_sent_again_and_later_ones_go_alone(self) -> None:
+        rig, (delete, _) = self.held_back((b"delete", 5_000), (b"put", 5_000))
+        rig.carry(rig.held.pop(), "break")
+        rig.group.rejection = ServerLogFull(is_disk=True, why="")
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(1_000)
+        assert applied(rig)[2:] == [b"delete", b"put"]
+        assert rig.result(delete).outcome == "unknown"
+        assert "repeat it alone" in str(rig.result(delete))
+        rig.calls.clear()
+        numbers = [rig.submit(keys="k", is_exempt=is_delete) for is_delete in (True, False, True)]
+        rig.pass_time(100)
+        assert [isinstance(rig.result(number), bytes) for number in numbers] == [True, False, True]
+        assert [len(attempt_at(call)[1].commands) for call in submits(rig)] == [1, 1, 1]

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.client.route import DISTANT_CALLS, HEAVY_LOSS_COUNT, LOSS_REMEMBERED, PATIENCE_MS_MAX, REPEATS_MAX
+from raft_actors.client.route import (
+    DISTANT_READS,
+    DISTANT_WRITES,
+    HEAVY_LOSS_COUNT,
+    LOSS_REMEMBERED,
+    PATIENCE_MS_MAX,
+    REPEATS_MAX,
+)
 from tests.support.client.world import Rig, applied, attempt_at, submits
 
 SOON_MS = 100
@@ -187,10 +194,61 @@ class TestQuickRepeats:
         assert rig.batcher.open_fast_path(rig.now_ms) is not None
 
 
+class TestLookups:
+    @staticmethod
+    def with_member_1_silent(leader: int | None) -> tuple[Rig, int]:
+        rig = answer_after(Rig().connected(), *[5] * 8)
+        rig.group.elect(leader)
+        rig.effect = lambda call: "lose" if call.member_id == 1 else "deliver"
+        return rig, rig.submit(timeout_ms=600_000)
+
+    def test_a_lookup_that_is_lost_during_an_election_does_not_hide_the_winner(self) -> None:
+        rig, number = self.with_member_1_silent(None)
+        rig.pump()
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(20)
+        rig.group.elect(1)
+        rig.pass_time(SOON_MS)
+        assert rig.report(number).server == 1
+
+    def test_a_slow_leader_is_asked_once_for_each_timeout(self) -> None:
+        rig, _ = self.with_member_1_silent(1)
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert [call.member_id for call in rig.calls].count(1) == 1
+
+    def test_a_frozen_member_gets_few_lookups_and_a_bounded_number(self) -> None:
+        rig, _ = self.with_member_1_silent(None)
+        rig.pass_time(2_000)
+        assert [call.member_id for call in rig.calls].count(1) == REPEATS_MAX + rig.limits.calls_in_flight_max
+        rig.pass_time(400_000)
+        assert [call.member_id for call in rig.calls].count(1) == rig.limits.calls_overdue_max
+
+
 @pytest.mark.parametrize(
     ("took_ms", "calls"),
     [
-        pytest.param([5] * 64 + [76] * 14, DISTANT_CALLS, id="distant for a second"),
+        pytest.param([5] * 8 + [44] * 25, DISTANT_READS, id="distant for a second"),
+        pytest.param([44] * 25 + [60] + [44] * 200, 2, id="a recent queue"),
+        pytest.param([44] * 25 + [60] + [44] * 250, DISTANT_READS, id="a queue of long ago"),
+    ],
+)
+def test_distant_reads_get_more_calls_in_flight_unless_one_has_queued(took_ms: list[int], calls: int) -> None:
+    rig = answer_after(Rig().connected())
+    for each_ms in took_ms:
+        rig.read()
+        rig.pump()
+        rig.now_ms += each_ms
+        rig.deliver_held()
+    for _ in range(10):
+        rig.read()
+        rig.pump()
+    assert len(rig.held) == calls
+
+
+@pytest.mark.parametrize(
+    ("took_ms", "calls"),
+    [
+        pytest.param([5] * 64 + [76] * 14, DISTANT_WRITES, id="distant for a second"),
         pytest.param([5] * 64, 2, id="near"),
         pytest.param([40, 76, 120] * 8, 2, id="a queue"),
         pytest.param([500] * 12, 2, id="a long queue"),

@@ -42,7 +42,7 @@ def test_batches_are_retried_in_their_original_order() -> None:
     assert queue.again == batches
 
 
-def test_cut_examines_no_more_operations_than_fit_in_a_batch() -> None:
+def test_take_batch_examines_no_more_operations_than_fit_in_a_batch() -> None:
     """Otherwise, if all timeouts differed, each batch would scan the whole queue."""
     queue = new_queue(ClientLimits(batch_count_max=2))
     far = [operation(1_000 * seconds) for seconds in (100, 200, 300, 400, 100)]
@@ -51,13 +51,13 @@ def test_cut_examines_no_more_operations_than_fit_in_a_batch() -> None:
     assert list(queue.waiting) == far[1:]
 
 
-def test_a_batch_has_one_write_class_and_writes_to_a_key_keep_their_order() -> None:
+def test_only_a_delete_that_has_waited_for_its_key_shares_a_batch_with_puts() -> None:
     queue = new_queue()
     delete_a, put_b, delete_b, ack, put_c = operations = [operation() for _ in range(5)]
     delete_a.is_exempt = delete_b.is_exempt = ack.is_exempt = True
     delete_a.keys, put_b.keys, delete_b.keys, put_c.keys = ("a",), ("b",), ("b",), ("c",)
     queue.waiting.extend(operations)
-    assert [queue.take_batch(9) for _ in range(3)] == [[delete_a, ack], [put_b, put_c], [delete_b]]
+    assert [queue.take_batch(9) for _ in range(2)] == [[delete_a, ack], [put_b, delete_b, put_c]]
 
 
 def queue_of(*keys: str) -> tuple[PendingOperations, list[Operation]]:
