@@ -40,13 +40,14 @@ def columns_of(frame: FrameSchema, rows: Sequence[Row]) -> Columns:
     names = set().union(*rows)
     columns: Columns = {}
     for column in frame.columns:
-        if column.key in names or (column.required and rows):
-            values = [row.get(column.key) for row in rows]
+        key = column.key
+        if key in names or (column.required and rows):
+            values = [row.get(key) for row in rows]
             if (fault := column_fault(column, values)) is not None:
                 raise ValueError(fault)
-            if values.count(None) < len(values):
-                columns[column.key] = values
-            names.discard(column.key)
+            if values[0] is not None or values.count(None) < len(values):
+                columns[key] = values
+            names.discard(key)
     if names:
         raise ValueError(
             f"unknown column {min(names, key=repr)!r:.80} in a recorded row: "
@@ -99,6 +100,6 @@ def columns_in(frame: FrameSchema, found: object) -> Columns:
             f"unknown column {min(unknown)!r:.80}: read the run with the version of raft-actors that recorded it"
         )
     for key, column in known.items():
-        if (fault := column_fault(column, found.get(key, (None,)))) is not None:
+        if (key in found or column.required) and (fault := column_fault(column, found.get(key, (None,)))):
             raise ValueError(fault)
     return found

@@ -11,10 +11,12 @@ computed when a run is loaded.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+import struct
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from types import NoneType
 from typing import Any, Final, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
@@ -398,47 +400,48 @@ def column_fault(column: Column, values: Sequence[object]) -> str | None:
     Rows arrive from other processes and from files, so they are validated and never asserted on. Validation competes
     with the work being measured, so values are checked in bulk unless a value is wrong.
     """
-    present = [value for value in values if value is not None]
-    if column.required and len(present) < len(values):
-        return f"column {column.key!r} is missing"
-    if _fit(column, present):
+    if _fit(column, values):
         return None
-    wrong = next(value for value in present if not _fit(column, [value]))
+    if column.required and any(value is None for value in values):
+        return f"column {column.key!r} is missing"
+    wrong = next(value for value in values if not _fit(column, [value]))
     return f"column {column.key!r} ({column.kind.value}) cannot hold {wrong!r:.80}"
 
 
 def _fit(column: Column, values: Sequence[Any]) -> bool:
-    return _FIT[column.kind](values) and (not column.values or set(values) <= set(column.values))
-
-
-def _are_int64(values: Sequence[Any]) -> bool:
-    return set(map(type, values)) <= {int} and (not values or (min(values) >= INT64_MIN and max(values) <= INT64_MAX))
-
-
-def _are_numbers(values: Sequence[Any]) -> bool:
     kinds = set(map(type, values))
-    return kinds <= {int, float} and all(map(math.isfinite, values)) and (int not in kinds or _are_int64(_ints(values)))
+    has_nulls = NoneType in kinds and not column.required
+    if has_nulls:
+        kinds.remove(NoneType)
+    if not kinds <= _KINDS[column.kind]:
+        return False
+    if column.values:
+        return set(values) <= {*column.values, None}
+    if has_nulls:
+        values = list(filter(None, values))  # this also drops 0 and "", which are in range
+    if len(kinds) == 1:
+        return _are_in_range(kinds.pop(), values)
+    return all(_are_in_range(kind, [value for value in values if type(value) is kind]) for kind in kinds)
 
 
-def _are_names(values: Sequence[Any]) -> bool:
-    """Whether all values are valid names. Ints are allowed: members are numbers."""
-    kinds = set(map(type, values))
-    if kinds - {str}:
-        return kinds <= {str, int} and _are_int64(_ints(values)) and _are_names([v for v in values if type(v) is str])
-    text = "".join(values)
-    return text.isascii() or not any("\ud800" <= char <= "\udfff" for char in text)  # no frame holds lone surrogates
+def _are_in_range(kind: type, values: Sequence[Any]) -> bool:
+    """Whether a frame can hold these values of one type: ints of 64 bits, finite floats, and no lone surrogates."""
+    try:
+        if kind is int:
+            struct.Struct(f"{len(values)}q").pack(*values)  # faster than `min` and `max`
+        elif kind is str:
+            "".join(values).encode()
+    except (struct.error, UnicodeEncodeError):
+        return False
+    return kind is not float or all(map(math.isfinite, values))
 
 
-def _ints(values: Sequence[Any]) -> list[int]:
-    return [value for value in values if type(value) is int]
-
-
-_FIT: Final[Mapping[ColumnType, Callable[[Sequence[Any]], bool]]] = {
-    ColumnType.INT: _are_int64,
-    ColumnType.NULLABLE_INT: _are_int64,
-    ColumnType.FLOAT: _are_numbers,
-    ColumnType.FLAG: lambda values: set(map(type, values)) <= {bool},
-    ColumnType.TEXT: _are_names,
-    ColumnType.NAME: _are_names,
-    ColumnType.DETAILS: lambda values: set(map(type, values)) <= {dict},
+_KINDS: Final[Mapping[ColumnType, set[type]]] = {
+    ColumnType.INT: {int},
+    ColumnType.NULLABLE_INT: {int},
+    ColumnType.FLOAT: {int, float},
+    ColumnType.FLAG: {bool},
+    ColumnType.TEXT: {str, int},
+    ColumnType.NAME: {str, int},  # members are numbers
+    ColumnType.DETAILS: {dict},
 }
