@@ -1,7 +1,7 @@
 """Dataframes, statistics, plots and a linearizability check for a recorded run.
 
 A store that is started with `kv.start(record_dir=...)` records its operations, elections and faults. Reading the run
-needs pandas, and neither Ray nor the cluster.
+needs pandas and pyarrow, and neither Ray nor the cluster.
 
 Example:
     from raft_actors import analysis

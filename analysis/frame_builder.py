@@ -1,35 +1,55 @@
-"""Builds a run's dataframes (*frames*) from validated values: gives each column its dtype, and sorts the rows by time.
+"""Builds a run's dataframes (*frames*) from Arrow arrays: gives each column its dtype, and sorts the rows by time.
+
+    JSON lines, rows  -> FrameBuilder -+
+                                       +-> an Arrow array for each column -> build_frame -> the frame
+    a Parquet file    -> parquet.py ---+
 
 A Python object for each cell would take several times the memory of the finished frame. So `FrameBuilder` holds only
-one *piece* of rows as objects, and the earlier pieces as arrays. load.py reads and validates the files.
+one *piece* of rows as objects, and the earlier pieces as arrays. load.py reads and validates the JSON lines.
 """
 
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from itertools import count
+import re
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache
 from typing import Any, Final
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 
 from raft_actors.errors import RunError
 from raft_actors.recording.columns import Columns
-from raft_actors.recording.schema import CALL_PHASES, Column, ColumnType, FrameSchema
+from raft_actors.recording.schema import CALL_PHASES, FRAMES, Column, ColumnType, FrameSchema
 
-UTC_NS: Final = "datetime64[ns, UTC]"
+UTC_NS: Final = pd.DatetimeTZDtype("ns", "UTC")
+STRING: Final[Any] = pd.StringDtype()
+TEXT: Final = pa.large_string()
+NAMES: Final = pa.dictionary(pa.int32(), TEXT)
+ARROW_TYPES: Final = {
+    ColumnType.INT: pa.int64(),
+    ColumnType.NULLABLE_INT: pa.int64(),
+    ColumnType.FLOAT: pa.float64(),
+    ColumnType.FLAG: pa.bool_(),
+    ColumnType.TEXT: TEXT,
+    ColumnType.NAME: TEXT,
+    ColumnType.DETAILS: TEXT,
+}
+MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
+"""Matches a member's number, as opposed to the name of another process."""
 PIECE_ROWS: Final = 10_000
 """A piece ends with the first line that brings it to this many rows."""
 
 
 class FrameBuilder:
-    """Builds a dataframe from rows, which it converts to arrays in chunks."""
+    """Builds a dataframe from rows, which it converts to arrays a piece at a time."""
 
     def __init__(self, frame: FrameSchema) -> None:
         self.row_count = 0
         self._frame = frame
-        self._columns = {column.key: _ColumnBuilder(column) for column in frame.columns}
+        self._arrays: dict[str, list[Any]] = {column.key: [] for column in frame.columns}
         self._piece: Columns = {}
         self._piece_count = 0
 
@@ -37,7 +57,7 @@ class FrameBuilder:
         """Adds rows, as `columns_in` or `columns_of` has returned them. Ignores columns that the frame lacks."""
         row_count = len(next(iter(columns.values()), ()))
         # The rows may lack some columns. None pads all columns to the same length.
-        for key in (columns.keys() & self._columns.keys()) - self._piece.keys():
+        for key in (columns.keys() & self._arrays.keys()) - self._piece.keys():
             self._piece[key] = [None] * self._piece_count
         for key, values in self._piece.items():
             values += columns.get(key) or [None] * row_count
@@ -48,115 +68,162 @@ class FrameBuilder:
 
     def build(self, utc_start_ns: int) -> pd.DataFrame:
         """Returns the frame, and empties the builder as it goes: a run may fill half the memory."""
+        if not self.row_count:
+            return _empty_frame(self._frame).copy()
         self._end_piece()
-        columns = {column.name: self._columns.pop(column.key).build() for column in self._frame.columns}
-        return sorted_frame(self._frame, columns, utc_start_ns)
+        return build_frame(self._frame, self._pop, utc_start_ns)
 
     def _end_piece(self) -> None:
-        for key, column in self._columns.items():
-            column.add(self._piece.pop(key, None), self._piece_count)
+        nulls = pa.nulls(self._piece_count)  # without a type, they take no memory
+        for column in self._frame.columns:
+            values = self._piece.pop(column.key, None)
+            self._arrays[column.key].append(typed(column, _to_arrow(column, values)) if values else nulls)
         self._piece_count = 0
 
-
-class _ColumnBuilder:
-    """Builds a dataframe's column by concatenating its chunks."""
-
-    def __init__(self, column: Column) -> None:
-        self._column = column
-        self._pieces: list[Any] = []
-        self._null_count = 0
-        """The nulls that follow the pieces. Many columns of a run have nothing else."""
-        self._codes: dict[str | int | None, int] = defaultdict(count().__next__)
-        """Numbers the names of a categorical column, whose pieces hold those numbers."""
-
-    def add(self, values: list[Any] | None, row_count: int) -> None:
-        """Without `values`, adds that many nulls."""
-        if not values:
-            self._null_count += row_count
-            return
-        if self._null_count:
-            self._add_nulls()
-        self._pieces.append(self._array(values))
-
-    def _add_nulls(self) -> None:
-        null = self._array([None] if self._null_count else [])
-        self._pieces.append(null.take(np.zeros(self._null_count, dtype="intp")))
-        self._null_count = 0
-
-    def build(self) -> pd.Series[Any]:
-        if self._null_count or not self._pieces:
-            self._add_nulls()
-        pieces = [pd.Series(piece, copy=False) for piece in self._pieces]
-        joined: pd.Series[Any] = pieces[0] if len(pieces) == 1 else pd.concat(pieces, ignore_index=True)
-        if self._column.kind is ColumnType.NAME:
-            return _categorical(self._column, list(self._codes), joined.to_numpy())
-        return joined
-
-    def _array(self, values: list[Any]) -> Any:
-        match self._column.kind:
-            case ColumnType.NAME:
-                return np.fromiter(map(self._codes.__getitem__, values), dtype="int32", count=len(values))
-            case ColumnType.TEXT:
-                return pd.array(_objects(values), dtype="string")
-            case ColumnType.DETAILS:
-                return pd.array([None if value is None else json.dumps(value) for value in values], dtype="string")
-            case ColumnType.NULLABLE_INT:
-                return pd.arrays.IntegerArray(*_with_mask(values, "int64"))
-            case ColumnType.FLAG:
-                return pd.arrays.BooleanArray(*_with_mask(values, "bool"))
-            case _:
-                return np.array(values, dtype=self._column.kind.value)
+    def _pop(self, column: Column) -> Any:
+        pieces = self._arrays.pop(column.key)
+        kind = next((each.type for each in pieces if each.null_count < len(each)), pa.null())
+        return pa.chunked_array([each if each.type == kind else pa.nulls(len(each), kind) for each in pieces], kind)
 
 
-def _objects(values: list[Any]) -> Any:
-    return np.fromiter(values, dtype=object, count=len(values))
+@lru_cache(maxsize=2 * len(FRAMES))
+def _empty_frame(frame: FrameSchema) -> pd.DataFrame:
+    """Built once and then copied, because most runs have several empty frames."""
+    return build_frame(frame, lambda _: pa.nulls(0), 0)
 
 
-def _with_mask(values: list[Any], dtype: str) -> tuple[Any, Any]:
-    """Returns the values with 0 for None, and where those are. pandas' own conversion inspects each value's type."""
-    cells = _objects(values)
-    is_null = pd.isna(cells)
-    cells[is_null] = 0
-    return cells.astype(dtype), is_null
+def _to_arrow(column: Column, values: list[Any]) -> Any:
+    try:
+        return pa.array(values, pa.int64() if column.is_node else ARROW_TYPES[column.kind])
+    except (TypeError, ValueError):  # dicts, numbers among names, or an int that no float holds exactly
+        convert: Any = {ColumnType.DETAILS: json.dumps, ColumnType.FLOAT: float}.get(column.kind, str)
+        return pa.array([None if each is None else convert(each) for each in values], ARROW_TYPES[column.kind])
 
 
-def typed(column: Column, values: pd.Series[Any]) -> pd.Series[Any]:
-    """Returns the values with the column's dtype. Raises what pandas raises for values that the dtype cannot hold."""
-    if column.kind is not ColumnType.NAME:
-        return values.astype("string" if column.kind is ColumnType.DETAILS else column.kind.value)
-    if not isinstance(values.dtype, pd.CategoricalDtype):
-        values = values.astype("string").astype("category")
-    used = values.cat.remove_unused_categories().cat
-    return _categorical(column, [*used.categories, None], used.codes.to_numpy())  # the code of a null is -1
+def typed(column: Column, values: Any) -> Any:
+    """Returns an Arrow array with the type that `build_frame` expects. Raises what Arrow's `cast` raises."""
+    if values.null_count == len(values):
+        return pa.nulls(len(values))
+    kind = ARROW_TYPES[column.kind]
+    if column.kind is ColumnType.NAME:
+        values, kind = values.dictionary_encode(), NAMES
+    return values if values.type == kind else values.cast(kind)
 
 
-def _categorical(column: Column, names: list[Any], codes: Any) -> pd.Series[Any]:
-    """Returns the name at each of the indexes `codes`. Converts each name once, and not each row."""
-    texts = pd.Series(names, dtype=object).astype("string")
-    if column.values and not texts.dropna().isin(column.values).all():
-        raise ValueError(f"only {', '.join(column.values)}")
-    dtype = pd.CategoricalDtype(pd.Index(column.values, dtype="string") if column.values else None)
-    return pd.Series(texts.astype(dtype).array.take(codes), copy=False)
-
-
-def sorted_frame(frame: FrameSchema, columns: dict[str, pd.Series[Any]], utc_start_ns: int) -> pd.DataFrame:
+def build_frame(frame: FrameSchema, read: Callable[[Column], Any], utc_start_ns: int) -> pd.DataFrame:
     """Sorts the rows by time and adds the computed values: `time`, and durations that the rows leave out.
 
-    Rows with equal times keep the order in which they were written. Empties `columns`, so that only one column at a
-    time is in memory twice.
+    Rows with equal times keep the order in which they were written. `read` returns a column as a chunked array from
+    `typed`. It is called once for each column, so that only one column at a time is in memory twice.
     """
-    order = np.argsort(columns[frame.clock].to_numpy(), kind="stable")
-    loaded = pd.DataFrame({name: columns.pop(name).array.take(order) for name in list(columns)}, copy=False)
+    clock = next(column for column in frame.columns if column.name == frame.clock)
+    times = _to_pandas(clock, read(clock))
+    order = None if (times[:-1] <= times[1:]).all() else np.argsort(times, kind="stable")
+    if order is not None:
+        times = times[order]
+    columns = {}
+    for column in frame.columns:
+        columns[column.name] = times if column is clock else _to_pandas(column, read(column), order)
+        if len(times) > 10 * PIECE_ROWS:
+            pa.default_memory_pool().release_unused()  # NumPy cannot reuse the memory that Arrow has freed
     if frame.name == "ops":
-        if (loaded["t_return"] < loaded["t_invoke"]).any():
-            raise RunError(
-                "the frame ops has an operation that returned before it was invoked (t_return < t_invoke): record "
-                "both timestamps with the same clock"
-            )
-        since = loaded["t_intended"].fillna(loaded["t_invoke"])
-        computed = (loaded["t_return"] - since).astype("float64") / 1e6
-        loaded["latency_ms"] = loaded["latency_ms"].fillna(computed)
+        _fill_latencies(columns)
+    columns["time"] = pd.DatetimeIndex(times + int(utc_start_ns), dtype=UTC_NS, copy=False).array
+    loaded = pd.DataFrame(columns, copy=False)
     if frame.name == "calls":
         loaded["total_ms"] = loaded[list(CALL_PHASES)].sum(axis="columns", min_count=1).round(3)
-    loaded["time"] = pd.to_datetime(loaded[frame.clock] + utc_start_ns, unit="ns", utc=True).astype(UTC_NS)
     return loaded
+
+
+def _fill_latencies(ops: dict[str, Any]) -> None:
+    invoked, returned, due = ops["t_invoke"], ops["t_return"], ops["t_intended"]
+    if (returned < invoked).any():
+        raise RunError(
+            "the frame ops has an operation that returned before it was invoked (t_return < t_invoke): record "
+            "both timestamps with the same clock"
+        )
+    if (is_missing := np.isnan(ops["latency_ms"]) & ~returned.isna()).any():
+        since = np.where(due.isna(), invoked, due.to_numpy("int64", na_value=0))
+        np.divide(returned.to_numpy("int64", na_value=0) - since, 1e6, out=ops["latency_ms"], where=is_missing)
+
+
+def _to_pandas(column: Column, values: Any, order: Any = None) -> Any:
+    """Returns a writable array with the column's dtype. `order` lists the rows, unless they are sorted already."""
+    if values.null_count == len(values):
+        return _nulls(column, len(values))
+    if order is not None:
+        values = pa.chunked_array([values.combine_chunks()])  # frees the pieces before `take` makes another copy
+        values = values.take(order)
+    match column.kind:
+        case ColumnType.NAME:
+            return _names(column, values.combine_chunks())
+        case ColumnType.TEXT | ColumnType.DETAILS:
+            return STRING.__from_arrow__(values)
+        case ColumnType.NULLABLE_INT:
+            return pd.arrays.IntegerArray(*_with_mask(values, 0))
+        case ColumnType.FLAG:
+            return pd.arrays.BooleanArray(*_with_mask(values, False))
+        case ColumnType.INT | ColumnType.FLOAT:
+            return _to_numpy(values)
+
+
+def _to_numpy(values: Any) -> Any:
+    array = values.to_numpy(zero_copy_only=False)
+    return array if array.flags.writeable else array.copy()
+
+
+def _with_mask(values: Any, filler: int) -> tuple[Any, Any]:
+    """Returns the values with `filler` for each null, and where those are."""
+    if not values.null_count:
+        return _to_numpy(values), np.zeros(len(values), "bool")
+    return _to_numpy(values.fill_null(filler)), _to_numpy(values.is_null())
+
+
+def _nulls(column: Column, count: int) -> Any:
+    """Many columns of a run have only nulls. They use `np.zeros`, which takes no memory until it is written."""
+    match ColumnType.NULLABLE_INT if column.is_member else column.kind:
+        case ColumnType.NAME:
+            return pd.Categorical.from_codes(np.full(count, -1, "int8"), dtype=_declared_dtype(column), validate=False)
+        case ColumnType.TEXT | ColumnType.DETAILS:
+            validity = offsets = characters = pa.py_buffer(np.zeros(count + 1, "int64"))
+            return STRING.__from_arrow__(pa.Array.from_buffers(TEXT, count, [validity, offsets, characters], count))
+        case ColumnType.NULLABLE_INT:
+            return pd.arrays.IntegerArray(np.zeros(count, "int64"), np.ones(count, "bool"))
+        case ColumnType.FLAG:
+            return pd.arrays.BooleanArray(np.zeros(count, "bool"), np.ones(count, "bool"))
+        case ColumnType.FLOAT:
+            return np.full(count, np.nan)
+        case ColumnType.INT:  # never null, so the frame has no rows
+            return np.zeros(count, "int64")
+
+
+def _names(column: Column, values: Any) -> Any:
+    """Converts a dictionary array: each name once, and not each row.
+
+    The members' numbers, which files hold as text, become the ints that they are everywhere else. A column that only
+    names members becomes Int64. Any other becomes categorical: members by their numbers, then the other names.
+    """
+    names = values.dictionary.to_numpy(zero_copy_only=False).tolist()
+    if column.is_node:
+        names = [int(name) if MEMBER.fullmatch(name) else name for name in names]
+    indexes, is_null = _with_mask(values.indices, len(names))
+    # A file's dictionary may have names that no row uses.
+    used = column.values or [names[index] for index in values.indices.unique().to_pylist() if index is not None]
+    if column.is_member and all(isinstance(name, int) for name in used):
+        numbers = np.array([name if isinstance(name, int) else 0 for name in (*names, None)], "int64")
+        return pd.arrays.IntegerArray(numbers[indexes], is_null)
+    categories = column.values or sorted(used, key=lambda name: (isinstance(name, str), name))
+    code_of = {name: code for code, name in enumerate(categories)}
+    codes = np.array([code_of.get(name, -1) for name in (*names, None)], np.min_scalar_type(-len(categories)))
+    dtype = _declared_dtype(column) if column.values else _categorical_dtype(column, categories)
+    return pd.Categorical.from_codes(codes[indexes], dtype=dtype, validate=False)
+
+
+def _categorical_dtype(column: Column, names: Sequence[int | str]) -> pd.CategoricalDtype:
+    return pd.CategoricalDtype(pd.Index(names, dtype=object if column.is_node else STRING))
+
+
+@cache
+def _declared_dtype(column: Column) -> pd.CategoricalDtype:
+    """The dtype with the values that the schema lists, if any."""
+    return _categorical_dtype(column, column.values)

@@ -9,11 +9,9 @@ An interrupted run loads as far as it goes, and says so in its `meta`.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -21,26 +19,17 @@ from typing import Any, Final
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS
-from raft_actors.analysis.frame_builder import FrameBuilder, sorted_frame, typed
+from raft_actors.analysis.frame_builder import FrameBuilder
 from raft_actors.analysis.meta import DAMAGED, read_meta
+from raft_actors.analysis.parquet import read_parquet, write_parquet
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.faults import add_fault_columns
 from raft_actors.checks import checked
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.recording.columns import columns_in, columns_of
 from raft_actors.recording.files import replacing
-from raft_actors.recording.schema import (
-    FRAMES,
-    Column,
-    FrameSchema,
-    Row,
-)
+from raft_actors.recording.schema import FRAMES, FrameSchema, Row
 from raft_actors.recording.spool import segment_files
-
-try:
-    from pyarrow.parquet import read_schema
-except ImportError:  # an extra
-    read_schema = None
 
 OPS_ALWAYS: Final = (
     "client",
@@ -55,9 +44,8 @@ OPS_ALWAYS: Final = (
     "consistency",
 )
 """The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""
-MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
-"""Matches a member's number, as opposed to the name of another process."""
-HAS_PARQUET: Final = read_schema is not None
+READ_BYTES: Final = 2**18
+"""A buffer that holds a whole line of a thousand rows."""
 
 
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
@@ -91,14 +79,13 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
         if name == "ops" and ops is not None:
             columns = tuple(column for column in full_schema.columns if column.name in {*ops, *OPS_ALWAYS})
             frame = replace(full_schema, columns=columns)
-        stored, unreadable_count = _load_frame(directory, frame, meta)
-        frames[name] = _with_member_numbers(frame, stored)
+        frames[name], unreadable_count = _load_frame(directory, frame, meta)
         if unreadable_count:
             unreadable[name] = unreadable_count
     written = meta.get("rows", {})
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
     for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults)):
-        if (is_outdated := outdated(frames[name])).any():
+        if len(frames[name]) > 1 and (is_outdated := outdated(frames[name])).any():
             frames[name] = frames[name][~is_outdated].reset_index(drop=True)
             if name in written:  # lower the count of written rows too, or the dropped rows would look lost
                 written[name] -= int(is_outdated.sum())
@@ -124,30 +111,11 @@ def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
     return (calls["outcome"] == "unfinished") & calls.duplicated(["process", "number"], keep=False)
 
 
-def _with_member_numbers(frame: FrameSchema, stored: pd.DataFrame) -> pd.DataFrame:
-    """Turns the members' numbers, which files hold as text, into the ints that they are everywhere else.
-
-    A column that only names members becomes Int64. A column that may also name other processes stays categorical.
-    """
-    for column in (column for column in frame.columns if column.is_node):
-        texts = stored[column.name].cat
-        names = [int(text) if MEMBER.fullmatch(text) else text for text in texts.categories]
-        is_numbers = column.is_member and all(isinstance(name, int) for name in names)
-        nodes = pd.Series(names, dtype=object).astype("Int64" if is_numbers else _categories(names))
-        stored[column.name] = nodes.array.take(texts.codes.to_numpy(), allow_fill=True)
-    return stored
-
-
-def _categories(names: Iterable[int | str]) -> pd.CategoricalDtype:
-    """Members in the order of their numbers, then the other names."""
-    return pd.CategoricalDtype(pd.Index(sorted({*names}, key=lambda name: (isinstance(name, str), name)), dtype=object))
-
-
 def close_run(path: str | Path) -> bool:
     """Converts the JSON lines of a closed run to parquet. May be called again.
 
-    A frame with lines that cannot be read, or with a file that is a link, stays as it is, and loads as before; so do
-    all frames if pyarrow is missing. The call also raises what `load_run` raises.
+    A frame with lines that cannot be read, or with a file that is a link, stays as it is, and loads as before.
+    The call also raises what `load_run` raises.
 
     Args:
         path: The run's directory.
@@ -162,8 +130,6 @@ def close_run(path: str | Path) -> bool:
     meta = read_meta(directory)
     if not meta["closed"]:
         raise RunError(f"{directory} is still being written or was cut off; load it as it is, or close its writer")
-    if not HAS_PARQUET:
-        return False
     for name, frame in FRAMES.items():
         segments, parquet = segment_files(directory, name), directory / f"{name}.parquet"
         if not segments or any(each.is_symlink() for each in (*segments, parquet)):  # copy no other file into the run
@@ -172,7 +138,7 @@ def close_run(path: str | Path) -> bool:
         if unreadable_count:
             continue
         with replacing(parquet) as file:
-            file.write(loaded.to_parquet(index=False))
+            write_parquet(file, frame, loaded)
         # After a crash past this point, the JSON lines are redundant.
         for segment in segments:
             segment.unlink()
@@ -204,7 +170,7 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
         raise
     builder = FrameBuilder(frame)
     builder.add(columns)
-    return _with_member_numbers(frame, builder.build(utc_start_ns))
+    return builder.build(utc_start_ns)
 
 
 # -- files --------------------------------------------------------------------------------------------------------
@@ -213,12 +179,10 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
 def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tuple[pd.DataFrame, int]:
     """The frame, and how many of its lines could not be read."""
     if (parquet := directory / f"{frame.name}.parquet").exists():
-        return _load_parquet(parquet, frame, meta), 0
+        return read_parquet(parquet, frame, meta), 0
     rows, unreadable_count = _read_lines(segment_files(directory, frame.name), frame)
-    if not rows.row_count:
-        return _empty_frame(frame).copy(), unreadable_count
     loaded = rows.build(meta["utc_start_ns"])
-    if frame.name == "calls":
+    if frame.name == "calls" and rows.row_count:
         _join_commits(loaded, _load_frame(directory, FRAMES["commits"], meta)[0])
     return loaded, unreadable_count
 
@@ -257,7 +221,7 @@ def _join_commits(calls: pd.DataFrame, commits: pd.DataFrame) -> None:
 def _lines_in(paths: Iterable[Path]) -> Iterator[tuple[Path, int, bytes]]:
     """Yields each line with its file and number. A run that is still being written may delete a file meanwhile."""
     for path in paths:
-        with suppress(FileNotFoundError), path.open("rb") as file:
+        with suppress(FileNotFoundError), path.open("rb", buffering=READ_BYTES) as file:
             yield from ((path, number, line) for number, line in enumerate(file, start=1))
 
 
@@ -276,39 +240,3 @@ def _read_lines(paths: Iterable[Path], frame: FrameSchema) -> tuple[FrameBuilder
             raise RunError(f"{path}, line {number}: {fault}{DAMAGED}") from None
         rows.add(columns)
     return rows, unreadable_count
-
-
-def _load_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.DataFrame:
-    if not HAS_PARQUET:
-        raise RunError(f"{path} needs pyarrow to be read: pip install pyarrow")
-    try:
-        present = read_schema(path).names
-        loaded = pd.read_parquet(path, columns=[name for name in frame.column_names if name in present])
-    except (ValueError, OSError) as error:
-        raise RunError(f"{path} cannot be read ({error}){DAMAGED}") from error
-    for name in (each.name for each in frame.columns if each.since_format > meta["format"]):
-        loaded[name] = None
-    missing = [name for name in frame.column_names if name not in loaded.columns]
-    if missing:
-        raise RunError(f"{path} lacks the columns {missing}{DAMAGED}")
-    columns = {each.name: _series(each, loaded.pop(each.name), f"{path}, {each.name}") for each in frame.columns}
-    return sorted_frame(frame, columns, meta["utc_start_ns"])
-
-
-# -- types --------------------------------------------------------------------------------------------------------
-
-
-@lru_cache(maxsize=2 * len(FRAMES))
-def _empty_frame(frame: FrameSchema) -> pd.DataFrame:
-    """Built once and then copied: typing the columns of empty frames would be most of the time of a small load."""
-    return FrameBuilder(frame).build(0)
-
-
-def _series(column: Column, values: pd.Series[Any], where: str) -> pd.Series[Any]:
-    """The values with the dtype of the column. Raises `RunError` for values that it cannot hold."""
-    if column.required and values.isna().any():
-        raise RunError(f"{where}: rows without a value in a required column{DAMAGED}")
-    try:
-        return typed(column, values)
-    except (ValueError, TypeError, OverflowError) as error:
-        raise RunError(f"{where}: values that are not of type {column.kind.value} ({error}){DAMAGED}") from error

@@ -258,7 +258,7 @@ class Simulation(Generic[C]):
 
     @property
     def run(self) -> Run:
-        """The recorded run, as `analysis.load_run` returns it. It needs pandas.
+        """The recorded run, as `analysis.load_run` returns it. It needs pandas and pyarrow.
 
         Read it after the `with` block. Before that it has the rows so far, and lacks the operations in flight, so
         `analysis.check_run` gives no verdict. Without a `record_dir`, no files remain at the run's `path`.
@@ -270,6 +270,7 @@ class Simulation(Generic[C]):
 
         Raises:
             RunError: The run's files could not be written.
+            ImportError: pandas or pyarrow is not installed.
         """
         self._time.require_thread()
         return self._recorder.load(self._injector.faults)

@@ -67,6 +67,18 @@ def test_pure_modules_and_storage_load_without_ray_and_pandas(ours: Sources) -> 
     assert loaded_with(pure, ["ray", "pandas", "pyarrow"]) == []
 
 
+@pytest.mark.long
+def test_a_simulation_records_without_pyarrow_and_its_run_says_what_to_install(tmp_path: Path) -> None:
+    done = run(
+        "sys.modules['pyarrow'] = None\n"
+        "from raft_actors import simulate\n"
+        f"with simulate(record_dir={str(tmp_path)!r}) as sim: sim.connect().put('a', 1)\n"
+        "sim.run"
+    )
+    assert done.stderr.endswith("ImportError: The analysis needs pyarrow: pip install pandas pyarrow matplotlib.\n")
+    assert '"put"' in next(tmp_path.glob("*/ops.jsonl")).read_text()
+
+
 def test_worlds_load_without_ray_and_pandas() -> None:
     """Long campaigns run on PyPy, for which there is no Ray."""
     assert loaded_with(["tests.simulation.sim.__main__"], ["ray", "pandas"]) == []

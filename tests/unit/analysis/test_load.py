@@ -11,8 +11,11 @@ import tracemalloc
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from zipfile import ZipFile
 
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from raft_actors.analysis import (
@@ -31,6 +34,7 @@ from raft_actors.errors import RunError
 from raft_actors.recording.columns import lines_of
 from raft_actors.recording.schema import FRAMES, RUN_FORMAT, ColumnType, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
+from tests.support.repository.documents import ROOT
 
 FACTS = RunFacts(cluster_size=3)
 ROWS: dict[str, list[Row]] = {
@@ -141,7 +145,7 @@ class TestARunRoundTrips:
         assert_dtypes(after)
         assert after.meta == before.meta
         for name, frame in frames_of(after).items():
-            pd.testing.assert_frame_equal(frame, frames_of(before)[name], check_categorical=False)
+            pd.testing.assert_frame_equal(frame, frames_of(before)[name])
         assert close_run(tmp_path / "run") is True
 
     def test_a_run_without_rows_has_empty_frames_of_the_right_types(self, tmp_path: Path) -> None:
@@ -168,7 +172,7 @@ class TestOnlySomeColumns:
     @pytest.mark.long
     @pytest.mark.parametrize("parquet", [False, True])
     def test_the_requested_and_the_essential_columns_are_loaded(self, tmp_path: Path, parquet: bool) -> None:
-        path = write(tmp_path / "run")
+        path = write(tmp_path / "run", {name: ROWS[name] for name in ("ops", "events", "faults")})
         assert not parquet or close_run(path)
         some, whole = load_run(path, ops=["key"]), load_run(path)
         always = ["t_intended", "t_invoke", "t_return", "latency_ms", "server", "term", "consistency", "time"]
@@ -233,6 +237,7 @@ class TestPieces:
         monkeypatch.setattr(frame_builder, "PIECE_ROWS", 200)
         row = ROWS["ops"][0] | {"client": "c" * 500, "key": "k" * 500}
         spool = self.written(tmp_path / "run", [[row] * 100] * 20) / "ops.jsonl"
+        arrow_bytes = pa.total_allocated_bytes()  # tracemalloc does not see them
         tracemalloc.start()
         try:
             rows, _ = load_module._read_lines([spool], FRAMES["ops"])
@@ -240,7 +245,7 @@ class TestPieces:
         finally:
             tracemalloc.stop()
         assert rows.row_count == 2000
-        assert peak_bytes < 1_500_000
+        assert peak_bytes + pa.total_allocated_bytes() - arrow_bytes < 1_500_000
 
 
 class TestARunThatWasCutOffStillLoads:
@@ -282,6 +287,7 @@ class TestARunThatWasCutOffStillLoads:
             assert unreadable_count == (0 < length < len(data) - 1)
 
     @pytest.mark.long
+    @pytest.mark.usefixtures("without_pixels")
     def test_a_closed_run_whose_rows_are_gone_is_not_complete(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         (run_path / "ops.jsonl").unlink()
@@ -330,11 +336,40 @@ class TestARunThatWasCutOffStillLoads:
         pd.testing.assert_frame_equal(load_run(run_path).ops, expected)
         assert load_run(run_path).meta["complete"]
 
-    def test_without_pyarrow_the_json_lines_are_kept(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        run_path = write(tmp_path / "run")
-        monkeypatch.setattr(load_module, "HAS_PARQUET", False)
-        assert close_run(run_path) is False
-        assert len(load_run(run_path).ops) == 3
+
+class TestParquetFiles:
+    def test_pandas_reads_the_files_of_different_runs_as_one_table(self, tmp_path: Path) -> None:
+        """One run has 1 key and no answer, and the other has 200 keys."""
+        put, _, unknown = ROWS["ops"]
+        runs = {"a": [unknown | {"key": "k"}], "b": [put | {"key": f"k{number}"} for number in range(200)]}
+        assert all(close_run(write(tmp_path / name, {"ops": rows})) for name, rows in runs.items())
+        a, b = (str(tmp_path / name / "ops.parquet") for name in runs)
+        both = pd.read_parquet([a, b])
+        assert (both["key"].nunique(), both["t_return"].dtype) == (201, "Int64")
+        assert pq.read_schema(a).equals(pq.read_schema(b), check_metadata=True)
+        assert pq.read_table(a)["latency_ms"].to_pylist() == [None], "null, and not NaN"
+
+    def test_row_groups_with_different_names_give_the_same_writable_frame(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("raft_actors.analysis.parquet.GROUP_ROWS", 1)
+        before = load_run(write(tmp_path, {"ops": ROWS["ops"]})).ops
+        assert close_run(tmp_path)
+        after = load_run(tmp_path).ops
+        pd.testing.assert_frame_equal(after, before)
+        for ops in (before, after):
+            for name in ops:
+                ops.loc[2, name] = ops.loc[0, name]
+            assert ops.loc[2].equals(ops.loc[0])
+
+    def test_a_run_that_release_2_3_has_closed_loads_like_its_rows(self, tmp_path: Path) -> None:
+        """That release wrote `ROWS`, without `logs`. Its files have categorical columns, and lack the later ones."""
+        with ZipFile(ROOT / "tests/support/analysis/run-closed-by-2.3.0.zip") as archive:
+            archive.extractall(tmp_path / "old")
+        old, new = load_run(tmp_path / "old"), load_run(write(tmp_path / "new", ROWS | {"logs": []}))
+        assert (old.meta["versions"]["raft_actors"], old.meta["complete"]) == ("2.3.0", True)
+        for name, frame in frames_of(old).items():
+            pd.testing.assert_frame_equal(frame.drop(columns="time"), getattr(new, name).drop(columns="time"))
 
 
 class TestWhatIsNoRunIsRejected:
@@ -404,7 +439,7 @@ class TestFramesAreCheckedWhenLoaded:
         ],
     )
     def test_a_parquet_file_that_is_not_of_the_schema_is_named(self, tmp_path: Path, change: Any, text: str) -> None:
-        run_path = write(tmp_path / "run")
+        run_path = write(tmp_path / "run", {"ops": ROWS["ops"]})
         close_run(run_path)
         path = run_path / "ops.parquet"
         change(pd.read_parquet(path)).to_parquet(path)
@@ -412,7 +447,7 @@ class TestFramesAreCheckedWhenLoaded:
             load_run(run_path)
 
     def test_a_parquet_file_that_is_cut_off_is_named(self, tmp_path: Path) -> None:
-        run_path = write(tmp_path / "run")
+        run_path = write(tmp_path / "run", {"ops": ROWS["ops"]})
         close_run(run_path)
         path = run_path / "ops.parquet"
         path.write_bytes(path.read_bytes()[:-10])

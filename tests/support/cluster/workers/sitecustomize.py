@@ -24,10 +24,21 @@ if "RAFT_ACTORS_TEST_AS_MACOS" in os.environ:
 
     imitate()
 
+
+class AllowArrowForTheAnalysis:
+    """An import hook that finds nothing. The tasks of `raft-kv bench --seeds` analyse their runs, and need pyarrow."""
+
+    @staticmethod
+    def find_spec(name: str, *_: object) -> None:
+        if name == "raft_actors.analysis" and sys.modules.get("pyarrow") is None:
+            sys.modules.pop("pyarrow", None)
+
+
 # Block slow imports that Ray makes in advance. Members do not need them; if one did, a test would fail.
 is_driver = "/ray/" not in sys.argv[0] and not sys.argv[0].endswith("/forkserver.py")
 if not is_driver:
     sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
+    sys.meta_path.insert(0, AllowArrowForTheAnalysis)
     if not sys.argv[0].endswith("/monitor.py"):  # the autoscaler checks its configuration with them
         sys.modules["requests"] = ModuleType("requests")
         sys.modules["jsonschema"] = ModuleType("jsonschema")

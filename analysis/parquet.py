@@ -1,0 +1,83 @@
+"""Writes and reads the Parquet files of a closed run, one for each dataframe (*frame*).
+
+A frame's file has the same schema in every run, so other tools can read many runs as one table. Therefore names are
+plain strings: the type of a categorical column depends on how many names it has. A missing number is null, never NaN.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import IO, Any, Final
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from raft_actors.analysis.frame_builder import ARROW_TYPES, build_frame, typed
+from raft_actors.analysis.meta import DAMAGED
+from raft_actors.errors import RunError
+from raft_actors.recording.schema import Column, ColumnType, FrameSchema
+
+GROUP_ROWS: Final = 500_000
+"""The rows of a row group. Only one group at a time has its names as strings."""
+
+
+def write_parquet(file: IO[bytes], frame: FrameSchema, loaded: pd.DataFrame) -> None:
+    """Writes a frame from `build_frame`."""
+    schema = _file_schema(frame, loaded)
+    with pq.ParquetWriter(file, schema) as writer:
+        for start in range(0, len(loaded), GROUP_ROWS):
+            rows = loaded.iloc[start : start + GROUP_ROWS]
+            writer.write_table(pa.table([_to_arrow(rows[each.name]).cast(each.type) for each in schema], schema=schema))
+
+
+def _file_schema(frame: FrameSchema, loaded: pd.DataFrame) -> Any:
+    types = {column.name: ARROW_TYPES[column.kind] for column in frame.columns} | {"time": pa.timestamp("ns", "UTC")}
+    # Without pandas' own metadata, `pandas.read_parquet` would turn ints with nulls into floats.
+    as_stored = loaded.head(0).assign(**dict.fromkeys(_name_columns(frame), pd.array([], "string")))
+    return pa.schema(types, pa.Schema.from_pandas(as_stored, preserve_index=False).metadata)
+
+
+def _name_columns(frame: FrameSchema) -> list[str]:
+    return [column.name for column in frame.columns if column.kind is ColumnType.NAME]
+
+
+def _to_arrow(values: pd.Series[Any]) -> Any:
+    if isinstance(values.dtype, pd.CategoricalDtype) and values.dtype.categories.dtype == object:
+        values = values.cat.rename_categories(values.cat.categories.astype("string"))  # members beside other names
+    return pa.array(values, from_pandas=True)
+
+
+def read_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.DataFrame:
+    """Returns the frame. Raises `RunError` if the file is damaged, or violates the schema."""
+    added_later = {column.name for column in frame.columns if column.since_format > meta["format"]}
+
+    def read(column: Column) -> Any:
+        if column.name in added_later:
+            return pa.nulls(footer.num_rows)
+        return _validated(column, file.read([column.name], use_threads=False)[column.name], f"{path}, {column.name}")
+
+    try:
+        footer = pq.read_metadata(path)
+        present = {footer.schema.column(number).path for number in range(footer.num_columns)}
+        if missing := [name for name in frame.column_names if name not in present and name not in added_later]:
+            raise RunError(f"{path} lacks the columns {missing}{DAMAGED}")
+        with pq.ParquetFile(path, metadata=footer, read_dictionary=present & {*_name_columns(frame)}) as file:
+            return build_frame(frame, read, meta["utc_start_ns"])
+    except RunError:
+        raise
+    except (pa.ArrowException, ValueError, OSError) as error:
+        raise RunError(f"{path} cannot be read ({error}){DAMAGED}") from error
+
+
+def _validated(column: Column, values: Any, where: str) -> Any:
+    """The values with the type of the column. Raises `RunError` for values that it cannot hold."""
+    if column.required and values.null_count:
+        raise RunError(f"{where}: rows without a value in a required column{DAMAGED}")
+    try:
+        values = typed(column, values)
+        if column.values and {*values.unique().to_pylist()} - {*column.values, None}:
+            raise ValueError(f"only {', '.join(column.values)}")
+    except (pa.ArrowException, ValueError) as error:
+        raise RunError(f"{where}: values that are not of type {column.kind.value} ({error}){DAMAGED}") from error
+    return values
