@@ -358,12 +358,12 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
     document = verdict.document()
     rows = verdict.failing_rows()
     if output == "table":
-        counts = f"{document['calls']} calls on {document['keys']} keys"
+        counts = f"{wording.counted(document['calls'], 'call')} on {wording.counted(document['keys'], 'key')}"
         if not verdict.keys and document["judgement"] == "unknown":
             counts = "the run"
-        phrase = {"ok": "are linearizable", "illegal": "are not linearizable", "unknown": "could not be decided"}[
-            document["judgement"]
-        ]
+        verb = "is" if document["calls"] == 1 else "are"
+        phrases = {"ok": f"{verb} linearizable", "illegal": f"{verb} not linearizable"}
+        phrase = phrases.get(document["judgement"], "could not be decided")
         lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *verdict.reasons, *verdict.limits]
         shows_rows = document["judgement"] == "illegal"
         text = "\n".join(map(printable, lines))

@@ -40,6 +40,8 @@ class ActorProcess:
 
 def actor_processes(events: pd.DataFrame, calls: pd.DataFrame, commits: pd.DataFrame) -> list[ActorProcess]:
     """Returns the processes in the order of their starts."""
+    if {"actor_start", "actor_restart"}.isdisjoint(events["kind"].unique()):
+        return []
     by_process: dict[str, ActorProcess] = {}
     latest_by_key: dict[str, ActorProcess] = {}
     by_sender: dict[str, list[ActorProcess]] = {}  # an "actor_last_seen" event names only the sender of the rows

@@ -143,6 +143,8 @@ def with_cache(run: Run) -> Run:
 
     A report uses it, because many of its parts need the same tables. A user's run has no cache: its frames may change.
     """
+    if run._tables is not None:
+        return run
     private = replace(run)
     object.__setattr__(private, "_tables", {})
     return private

@@ -73,7 +73,7 @@ def printable_table(frame: pd.DataFrame) -> str:
 def without_unused_warnings(frame: pd.DataFrame) -> pd.DataFrame:
     """Leaves out the columns about warnings if no row has a warning."""
     columns = frame.filter(["warning", "evidence", "disturbed"])
-    is_used = (columns.notna() & ~columns.isin([0])).any(axis=None)
+    is_used = any(value != 0 for name in columns for value in columns[name].dropna())
     return frame if is_used else frame.drop(columns=columns.columns)
 
 

@@ -78,6 +78,7 @@ from raft_actors.analysis.checker.index import (
 )
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.terminal import printable
+from raft_actors.analysis.wording import counted
 
 _MISSING: Final = object()
 
@@ -99,7 +100,8 @@ class OrderVerdict:
     """The run's seed, if the run was simulated."""
 
     def __str__(self) -> str:
-        lines = [f"{self.judgement.value}, {self.call_count} calls, {len(self.undecided_keys)} keys undecided"]
+        calls, keys = counted(self.call_count, "call"), counted(len(self.undecided_keys), "key")
+        lines = [f"{self.judgement.value}, {calls}, {keys} undecided"]
         return "\n".join([*lines, *([printable(self.fault)] if self.fault else []), *map(str, self.calls)])
 
 

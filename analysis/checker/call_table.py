@@ -30,6 +30,7 @@ from raft_actors.analysis.checker.history import (
     unnamed_reads,
     unnamed_writes,
 )
+from raft_actors.analysis.frames import rows_with
 from raft_actors.recording.schema import INT64_MAX, OPS, ColumnType
 
 COLUMNS: Final = (
@@ -97,8 +98,8 @@ def rows_of(ops: pd.DataFrame, columns: Sequence[str] = COLUMNS) -> Iterator[dic
 
 def objects_of(column: pd.Series[Any]) -> list[Any]:
     """Returns the cells as Python's objects, with None for what is missing."""
-    cells = column.astype(object).to_numpy(copy=True)
-    cells[column.isna().to_numpy()] = None
+    cells = np.array(column.array.astype(object))
+    cells[column.array.isna()] = None
     return list(cells)
 
 
@@ -106,7 +107,7 @@ def call_table(
     ops: pd.DataFrame, deadline: CheckDeadline, is_left_out: Callable[[str], bool] | None = None
 ) -> CallTable:
     """Returns the same calls as `calls_of`, without the keys that are left out."""
-    is_checked = ops["op"].isin(KEYED).to_numpy() & ~ops["consistency"].isin(["stale"]).to_numpy()
+    is_checked = rows_with(ops, "op", *KEYED) & ~rows_with(ops, "consistency", "stale")
     is_simple = is_checked & _is_simple(ops)
     rows = list(deadline.watch(rows_of(ops.iloc[np.flatnonzero(is_checked & ~is_simple)])))
     context = deadline.watch(_context(ops, is_simple, rows))
@@ -140,12 +141,12 @@ def _is_simple(ops: pd.DataFrame) -> Array:
     has_removed = (found == 1) & (versions > 0)
     found_nothing = (found == 0) & ops["version"].isna().to_numpy() & conditions.isna().to_numpy()
     requirements = [
-        ops["op"].isin(_EFFECTS),
-        ops["status"].isin(["ok"]),
-        ~ops["op"].isin(["delete"]).to_numpy() | has_removed | found_nothing,
+        rows_with(ops, "op", *_EFFECTS),
+        rows_with(ops, "status", "ok"),
+        ~rows_with(ops, "op", "delete") | has_removed | found_nothing,
         (versions >= 0) & (_integers(conditions, 0) >= 0),
-        *(ops[name].notna() for name in ("key", "t_return")),
-        *(ops[name].isna() for name in ("leased", "expires", "parts", "conditions")),
+        *(~ops[name].array.isna() for name in ("key", "t_return")),
+        *(ops[name].array.isna() for name in ("leased", "expires", "parts", "conditions")),
     ]
     return np.all(requirements, axis=0)
 
@@ -155,7 +156,7 @@ def _simple_calls(ops: pd.DataFrame) -> Iterator[tuple[str, Array]]:
     versions = _integers(ops["version"], 0)
     effects = np.zeros(len(ops), dtype="int8")
     for op, effect in _EFFECTS.items():
-        effects[(ops["op"] == op).to_numpy(dtype=bool)] = effect
+        effects[rows_with(ops, "op", op)] = effect
     effects[(effects == DELETE) & (versions == 0)] = READ
     yield "operations", np.arange(len(ops))
     yield "effects", effects

@@ -24,6 +24,7 @@ If the run's size limit has deleted the oldest rows, the check judges the remain
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -55,11 +56,12 @@ from raft_actors.analysis.checker.history import (
 from raft_actors.analysis.checker.read_back import first_lost_commit
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
+from raft_actors.analysis.frames import rows_with
 from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
 from raft_actors.analysis.wording import counted
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
-from raft_actors.recording.schema import UNKNOWN_WRITE
+from raft_actors.recording.schema import INT64_MAX, UNKNOWN_WRITE
 
 TIME_BUDGET_S: Final = 60.0
 """Seconds of the whole check."""
@@ -190,13 +192,13 @@ def check_run(
 
 def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
     """Counts the operations that the history does not hold, by kind. The most frequent kind comes first."""
-    is_stale = ops["consistency"].isin(["stale"])
-    names_no_keys = ops["key"].isna() & ops["parts"].isna() & ~ops["op"].isin(["delete_prefix"])
-    is_empty = ops["conditions"].isin(["{}"]) & ops["parts"].isin(["{}"])  # it only compared values, for example
-    lacks_conditions = ops["op"].isin(["commit", "compare"]) & ops["conditions"].isna()
-    is_unrecorded = ops["status"].isin(["ok"]) & (names_no_keys | is_empty | lacks_conditions)
-    counts = Counter(map(str, ops.loc[~is_stale & (is_unrecorded | ~ops["op"].isin(KEYED)), "op"]))
-    counts.update(f"stale {op}" for op in ops.loc[is_stale, "op"])
+    is_stale = rows_with(ops, "consistency", "stale")
+    names_no_keys = ops["key"].array.isna() & ops["parts"].array.isna() & ~rows_with(ops, "op", "delete_prefix")
+    is_empty = rows_with(ops, "conditions", "{}") & rows_with(ops, "parts", "{}")  # it only compared values, say
+    lacks_conditions = rows_with(ops, "op", "commit", "compare") & ops["conditions"].array.isna()
+    is_unrecorded = rows_with(ops, "status", "ok") & (names_no_keys | is_empty | lacks_conditions)
+    counts = Counter(map(str, ops["op"].array[~is_stale & (is_unrecorded | ~rows_with(ops, "op", *KEYED))]))
+    counts.update(f"stale {op}" for op in ops["op"].array[is_stale])
     return dict(counts.most_common())
 
 
@@ -339,7 +341,7 @@ def _check_fast(
         calls = call_table(run.ops, deadline, (lambda key: _actor_of(key) in killed) if killed else None)
     except UnicodeEncodeError:  # a row's JSON can hold a lone surrogate, and the table's Arrow strings cannot
         return None
-    is_answered = run.ops["status"].isin(["ok"]) & ~run.ops["consistency"].isin(["stale"])
+    is_answered = rows_with(run.ops, "status", "ok") & ~rows_with(run.ops, "consistency", "stale")
     if (cut_ns := trimmed_until_ns(run, "ops")) is not None:  # only the full checkers leave out the rows before a cut
         has_later_answers = (is_answered & (run.ops["t_invoke"] > cut_ns)).any()
         if calls.unnamed_write_count or calls.unnamed_read_count or not has_later_answers:
@@ -515,30 +517,33 @@ def _skipped_count(run: Run, deadline: CheckDeadline) -> int:
     client's first operation that is surely later than all deleted ones.
     """
     deadline.check()
-    rows = _numbered(run.ops["op_id"]).assign(invoked=run.ops["t_invoke"].to_numpy(), first=1)
-    rows = rows[rows["number"] > 0]
+    clients, numbers = _numbered(run.ops["op_id"])
     deadline.check()
+    firsts = np.ones(clients.max(initial=0) + 1, "int64")
     if (cut_ns := trimmed_until_ns(run, "ops")) is not None:
-        later = rows[rows["invoked"] > cut_ns + 2 * clock_bound(run, "ops")]
-        firsts = later.groupby("client")["number"].first()
-        rows = rows[rows["client"].isin(firsts.index)]
-        rows = rows.assign(first=rows["client"].map(firsts))
-    clients = rows[rows["number"] >= rows["first"]].groupby("client")
-    return sum((clients["number"].max() + 1 - clients["first"].first() - clients["number"].nunique()).tolist())
+        is_later = (numbers > 0) & (run.ops["t_invoke"].to_numpy() > cut_ns + 2 * clock_bound(run, "ops"))
+        later_clients, first_rows = np.unique(clients[is_later], return_index=True)
+        firsts[:] = INT64_MAX
+        firsts[later_clients] = numbers[is_later][first_rows]
+    rows = np.flatnonzero(numbers >= firsts[clients])
+    rows = rows[np.lexsort((numbers[rows], clients[rows]))]
+    clients, numbers = clients[rows], numbers[rows]
+    expected = np.where(np.diff(clients, prepend=-1) == 0, np.roll(numbers, 1) + 1, firsts[clients])
+    return sum((numbers - expected)[numbers > expected].tolist())
 
 
-def _numbered(op_ids: pd.Series[str]) -> pd.DataFrame:
-    """Splits each id such as "a-7-12" into a code for its `client` and its `number`, which is 0 for any other id."""
+def _numbered(op_ids: pd.Series[str]) -> tuple[Any, Any]:
+    """Splits each id such as "a-7-12" into a code for its client and its number, which is 0 for any other id."""
     clients, prefixes = op_ids.str.rstrip("0123456789").factorize()
-    prefix_texts = pd.Series(prefixes, dtype="string")
-    prefix_sizes = prefix_texts.str.len().where(prefix_texts.str.fullmatch(".+-"), 0).to_numpy(dtype="int64")[clients]
+    sizes = [len(prefix) if re.fullmatch(".+-", prefix) else 0 for prefix in prefixes.tolist()]
+    prefix_sizes = np.array(sizes, "int64")[clients]
     numbers = np.zeros(len(op_ids), dtype="int64")
     for size in filter(None, pd.unique(prefix_sizes)):
         rows = np.flatnonzero(prefix_sizes == size)
         digits = op_ids.iloc[rows].str.slice(size)
         is_number = (digits.str.len().between(1, _DIGITS_MAX) & ~digits.str.startswith("0")).to_numpy(dtype=bool)
         numbers[rows[is_number]] = digits[is_number].astype("Int64").to_numpy(dtype="int64")
-    return pd.DataFrame({"client": clients, "number": numbers})
+    return clients, numbers
 
 
 _DIGITS_MAX: Final = 18

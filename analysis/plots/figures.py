@@ -39,7 +39,7 @@ from raft_actors.analysis.arguments import columns_of, positive_time_span, requi
 from raft_actors.analysis.frames import concat, key_columns, simulated_seeds
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import end_ns, hatch_disturbances, mark_leaders, name_faults, shade_faults
-from raft_actors.analysis.run import Run, cached, origin_of
+from raft_actors.analysis.run import Run, cached, origin_of, with_cache
 from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
 from raft_actors.analysis.stats.faults import program_ops
 from raft_actors.analysis.stats.gaps import end_of, gaps_of_run
@@ -150,6 +150,7 @@ def resources(run: Run) -> Figure:
 
 
 def _stacked(run: Run, plots: Sequence[Callable[..., Axes]], inches: Sequence[float]) -> Figure:
+    run = with_cache(run)
     figure = _picture(run, height=sum(inches) + 1.2)
     with rc_context(STYLE):
         panels = figure.subplots(len(plots), 1, sharex=True, height_ratios=inches)
@@ -611,6 +612,7 @@ def over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: 
     """Marks the faults and the changes of leader, and adds the title and a legend that includes `named`.
 
     Plots that share their time axis name the faults and the changes once, in the first of them."""
+    run = with_cache(run)
     is_first = axes is min(axes.get_shared_x_axes().get_siblings(axes), key=axes.figure.axes.index)
     handles = [*axes.get_legend_handles_labels()[0], *named]
     leader_entries, fault_entries = mark_leaders(axes, run) if leaders else [], shade_faults(axes, run)

@@ -7,6 +7,7 @@ figures.py calls this for every plot over time. A fault's label includes its *ga
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from functools import partial
 from itertools import cycle, pairwise
 from textwrap import shorten
@@ -19,11 +20,10 @@ from matplotlib.collections import LineCollection
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from raft_actors.analysis.frames import detail
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import DISTURBED, disturbances
-from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends
+from raft_actors.analysis.stats.faults import aftermaths, effect_ends, fault_ends, new_leaders
 from raft_actors.analysis.stats.gaps import run_end
 from raft_actors.analysis.stats.outages import unavailability
 from raft_actors.analysis.wording import fault_name, number
@@ -61,15 +61,14 @@ def end_ns(run: Run) -> int:
 
 def mark_leaders(axes: Axes, run: Run) -> list[Artist]:
     """Draws a dotted line for each new leader. Returns the legend's entries."""
-    changes = run.events[run.events["kind"] == "leader"].assign(term=lambda found: detail(found, "term"))
-    moments = changes.drop_duplicates("term")["t_event"]
+    moments, _ = new_leaders(run)
     moments = moments[moments > 0]  # a leader from before the run is no change
     style: dict[str, Any] = {"color": "#000000", "linewidth": 0.8, "linestyle": ":"}
     _draw_vertical_lines(axes, moments, **style)
     return [Line2D([], [], label="new leader", **style)] if len(moments) else []
 
 
-def _draw_vertical_lines(axes: Axes, times_ns: pd.Series[int], **style: Any) -> None:
+def _draw_vertical_lines(axes: Axes, times_ns: Iterable[int], **style: Any) -> None:
     """Draws all lines as one artist: `axvline` takes seconds for the hundreds of lines of a long experiment."""
     if segments := [[(at_ns / 1e9, 0), (at_ns / 1e9, 1)] for at_ns in times_ns]:
         lines = LineCollection(segments, transform=axes.get_xaxis_transform(), zorder=1, **style)
@@ -110,6 +109,8 @@ def hatch_disturbances(axes: Axes, run: Run) -> list[Artist]:
 
 def name_faults(axes: Axes, run: Run) -> int:
     """Writes each fault's name and gap above its start. Returns the height taken in points, 0 if they do not fit."""
+    if run.faults.empty:
+        return 0
     faults, end = run.faults, end_ns(run)
     names = [
         shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
@@ -129,8 +130,6 @@ def name_faults(axes: Axes, run: Run) -> int:
             return 0
         leftmost_ns[row] = start
         rows.append(row)
-    if not rows:
-        return 0
     colours = _colours(run)
     # A fault has no cost if the run's size limit has deleted the operations of its time.
     costs = {cost["fault_id"]: cost for cost in unavailability(run).to_dict("records")}

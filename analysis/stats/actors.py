@@ -10,6 +10,7 @@ import pandas as pd
 
 from raft_actors.analysis.actor_processes import actor_processes
 from raft_actors.analysis.arguments import columns_of, frame_of, require_run
+from raft_actors.analysis.frames import typed_table
 from raft_actors.analysis.run import Run, cached
 from raft_actors.recording.schema import CALL_PHASES, HOST_START, HOST_STOP
 
@@ -181,5 +182,5 @@ def actor_crashes(run: Run) -> pd.DataFrame:
             "unfinished": unfinished_methods.get(crashed.process),
         }
         rows.append(row)
-    table = pd.DataFrame(rows, columns=list(_CRASH_TYPES)).astype(_CRASH_TYPES)
+    table = typed_table(rows, _CRASH_TYPES)
     return table.sort_values("t_last_seen", ignore_index=True)

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, Final
 
 import numpy as np
@@ -203,6 +204,14 @@ def _first_met(ops: pd.DataFrame, outages: Sequence[Outage]) -> Any:
     return np.where(next_to_end < np.searchsorted(begins, ended), next_to_end, -1)
 
 
+@cache
+def _draws(seed: int) -> tuple[Any, Any]:
+    """Returns the bootstrap's distinct draws, and which of them each draw is. Five blocks allow only 126."""
+    draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
+    distinct, picks = np.unique(draws, axis=0, return_inverse=True)
+    return distinct, picks.ravel()
+
+
 class _Sample:
     """The sorted latencies of the selected operations of one run: the input of the block bootstrap."""
 
@@ -245,8 +254,8 @@ class _Sample:
         """Returns the standard error of the quantile's logarithm; NaN with too little data, or near the failures."""
         if not self.has_enough(share):
             return math.nan
-        draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
-        drawn_ms = self._quantile_of_draws(draws, share)
+        distinct, picks = _draws(seed)
+        drawn_ms = self._quantile_of_draws(distinct, share)[picks]
         if np.isinf(drawn_ms).any():
             return math.nan
         return float(np.log(drawn_ms).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))

@@ -27,8 +27,9 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import clock_bound
+from raft_actors.analysis.frames import rows_with, time_or_invocation
 from raft_actors.analysis.run import Run, cached
-from raft_actors.analysis.stats.failures import ANSWER_COLUMNS, is_answered
+from raft_actors.analysis.stats.failures import is_answered
 from raft_actors.recording.schema import INT64_MIN, WRITE_OPS
 
 NEVER: Final = 2**62
@@ -72,7 +73,7 @@ def _cached_gaps(run: Run, writes: frozenset[str]) -> Gaps:
 
 def end_of(ops: pd.DataFrame) -> pd.Series[int]:
     """Returns when each operation ended. An operation that never returned (its client died) ends at its invocation."""
-    return ops["t_return"].fillna(ops["t_invoke"]).astype("int64")
+    return pd.Series(time_or_invocation(ops, "t_return"), ops.index, dtype="int64", name="t_return", copy=False)
 
 
 def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
@@ -85,11 +86,14 @@ class Gaps:
     """All gaps of a run, of writes and of reads."""
 
     def __init__(self, ops: pd.DataFrame, writes: Collection[str], t_end: int, clock_bound_ns: int) -> None:
-        is_write = ops["op"].isin(list(writes))
-        is_read = ~is_write & (ops["consistency"] != "stale")
-        ops = ops.filter(["t_invoke", "t_return", *ANSWER_COLUMNS])
-        self._writes, self._reads = (_GapsOfKind(ops[is_kind], t_end) for is_kind in (is_write, is_read))
-        self._ops, self._is_counted = ops, is_write | is_read
+        is_write = rows_with(ops, "op", *writes)
+        is_read = ~is_write & ~rows_with(ops, "consistency", "stale")
+        invoked, returned = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(NEVER).to_numpy("int64")
+        has_answer = is_answered(ops).to_numpy() & (returned != NEVER)
+        self._writes, self._reads = (
+            _GapsOfKind(invoked[rows], returned[rows], has_answer[rows], t_end) for rows in (is_write, is_read)
+        )
+        self._invoked, self._returned, self._is_counted = invoked, returned, has_answer & (is_write | is_read)
         self._measurable_ms_min = 2 * clock_bound_ns / 1e6
         """The shortest gap that is reported. A shorter gap may be only the skew between two clients' clocks."""
 
@@ -121,8 +125,7 @@ class Gaps:
         long_gaps = sorted([*self._writes.at_least(least_ns), *self._reads.at_least(least_ns)])
         if not long_gaps:
             return []
-        answers = self._ops.loc[self._is_counted & is_answered(self._ops), ["t_invoke", "t_return"]].dropna()
-        invoked, returned = answers.to_numpy(dtype="int64").T
+        invoked, returned = self._invoked[self._is_counted], self._returned[self._is_counted]
         took_ns, by_invocation, by_return = returned - invoked, np.argsort(invoked), np.argsort(returned)
         invoked, returned = invoked[by_invocation], returned[by_return]
         found: list[Outage] = []
@@ -158,15 +161,15 @@ class _Gap:
 class _GapsOfKind:
     """The gaps of the writes, or of the reads, in order. Gap n lasts from `_begins[n]` to `_ends[n]`."""
 
-    def __init__(self, ops: pd.DataFrame, t_end: int) -> None:
-        ops = ops.sort_values("t_invoke")
-        self._answered: Any = np.sort(ops.loc[is_answered(ops), "t_return"].dropna().to_numpy(dtype="int64"))
+    def __init__(self, invoked: Any, returned: Any, has_answer: Any, t_end: int) -> None:
+        """The arrays have an element for each operation. `returned` is `NEVER` if its client has died."""
+        self._answered: Any = np.sort(returned[has_answer])
+        order = np.argsort(invoked, kind="stable")
+        invoked, returned = invoked[order], returned[order]
         # First take one gap before each answer, and one before the run's end.
         ends = np.append(self._answered, t_end)
-        invoked = ops["t_invoke"].to_numpy(dtype="int64")
         # An operation that never returned has not given up either, so it waits for as long as the store is silent.
-        next_answer = pd.Series(ends[np.searchsorted(self._answered, invoked)])
-        ended = ops["t_return"].reset_index(drop=True).fillna(next_answer).to_numpy(dtype="int64")
+        ended = np.where(returned == NEVER, ends[np.searchsorted(self._answered, invoked)], returned)
         # A gap begins with the previous answer if an operation was in flight then. Otherwise the clients were idle, and
         # the gap begins with the next invocation.
         previous = np.insert(self._answered, 0, INT64_MIN)
@@ -188,8 +191,10 @@ class _GapsOfKind:
     def _idle_after_failures(self, invoked: Any, ended: Any) -> Iterator[tuple[int, int]]:
         """Yields when the last operation in flight failed, and when the next one was invoked, or `NEVER`."""
         busy_until, next_invoked = np.maximum.accumulate(ended), np.append(invoked, NEVER)[1:]
-        is_idle = (busy_until < next_invoked) & ~np.isin(busy_until, self._answered)
-        return zip(busy_until[is_idle].tolist(), next_invoked[is_idle].tolist(), strict=True)
+        rows = np.flatnonzero(busy_until < next_invoked)
+        next_answer = np.append(self._answered, NEVER)[np.searchsorted(self._answered, busy_until[rows])]
+        rows = rows[next_answer != busy_until[rows]]
+        return zip(busy_until[rows].tolist(), next_invoked[rows].tolist(), strict=True)
 
     def silent_until(self, at_ns: int) -> int:
         """Returns the end of the gap that was open at this time, or `at_ns` if no client waited."""

@@ -18,7 +18,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, reject_several_runs, require_run
-from raft_actors.analysis.frames import detail
+from raft_actors.analysis.frames import detail, events_of, rows_with, typed_table
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered
@@ -108,10 +108,10 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
     invoked, op_ends = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(t_run_end).to_numpy("int64")
     events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
     gaps, changes = gaps_of_run(run, frozenset(writes)), _leader_changes(ops, run.events)
-    roles = run.events[run.events["kind"] == "role"]
-    campaigns = roles.loc[detail(roles, "role").isin(CANDIDATES), "t_event"].to_numpy("int64")
+    roles = events_of(run, "role")
+    campaigns = np.array([each.at_ns for each in roles if each.details.get("role") in CANDIDATES], dtype="int64")
     elected = np.array([change.t_leader for change in changes], dtype="int64")
-    committed_ns, committed_terms = ops.loc[is_answered(ops), ["t_return", "term"]].dropna().to_numpy("int64").T
+    committed_ns, committed_terms = _answers(ops, "t_return", "term")
     periods, is_in_force = _periods(run, gaps, ops_skew_ns), fault_ends(run.faults) == NEVER
     period_starts, period_ends, _ = periods.T
     costs, fault_ids, rows = _Costs(ops), run.faults["fault_id"].to_numpy(), []
@@ -165,11 +165,17 @@ def distributions(costs: pd.DataFrame) -> pd.DataFrame:
     return table.assign(disturbed=costs.loc[costs["warning"].notna(), names].count().to_numpy())
 
 
+def _answers(ops: pd.DataFrame, *columns: str, among: Any = True) -> list[Any]:
+    """Returns these columns of the answered operations as arrays, with -1 for a null. `among` marks rows."""
+    rows = is_answered(ops).to_numpy() & ~ops["t_return"].array.isna() & among
+    return [ops[name].array[rows].fillna(-1).to_numpy("int64") for name in columns]
+
+
 def _periods(run: Run, gaps: Gaps, skew_ns: int) -> Any:
     """Returns a row for each fault: its period's start and end, and when the first fault after it began."""
     # One member alone answers a stale read or a lease read, so neither shows that the store has recovered.
-    is_answer = is_answered(run.ops) & ~run.ops["consistency"].isin(["stale", "lease"])
-    invoked, returned = run.ops.loc[is_answer, ["t_invoke", "t_return"]].dropna().to_numpy(dtype="int64").T
+    is_local = rows_with(run.ops, "consistency", "stale", "lease")
+    invoked, returned = _answers(run.ops, "t_invoke", "t_return", among=~is_local)
     starts = run.faults["t_start"].to_numpy()
     rows = []
     for start, effect_end in zip(starts, aftermaths(run)["end"], strict=True):
@@ -280,7 +286,7 @@ def _has_operations(run: Run, at_ns: int) -> bool:
 
 def _table(run: Run | None, rows: list[dict[str, Any]], dtypes: dict[str, str]) -> pd.DataFrame:
     """Returns the rows of gaps with their warnings. Without the run's faults, no stall counts as a disturbance."""
-    table = pd.DataFrame(rows, columns=list(dtypes | WARNING), dtype=object).astype(dtypes | WARNING)
+    table = typed_table(rows, dtypes | WARNING)
     return table if run is None else table.assign(**dict(warnings_of_gaps(run, table)))
 
 
@@ -318,9 +324,9 @@ class _Costs:
 
     def __init__(self, ops: pd.DataFrame) -> None:
         self._latencies_ms = ops["latency_ms"].to_numpy("float64", na_value=math.nan)
-        has_failed = ~is_answered(ops)
+        has_failed = ~is_answered(ops).to_numpy()
         self._has_failed_as = {
-            status: (has_failed & (ops["status"] == status)).to_numpy(bool) for status in ("unknown", "not_done")
+            status: has_failed & rows_with(ops, "status", status) for status in ("unknown", "not_done")
         }
 
     def of(self, is_under_way: Any) -> dict[str, Any]:
@@ -351,20 +357,15 @@ class _LeaderChange:
 
 
 def _leader_changes(ops: pd.DataFrame, events: pd.DataFrame) -> list[_LeaderChange]:
-    leader_events = events[events["kind"] == "leader"]
-    leader_events = leader_events.assign(term=detail(leader_events, "term")).sort_values("t_event", kind="stable")
-    if (
-        not all(type(term) is int and 0 <= term <= INT64_MAX for term in leader_events["term"])
-        or leader_events["member"].isna().any()
-    ):
-        raise RunError("an event of kind leader needs its member, and `term` in its details; record both")
-    ok = ops.loc[is_answered(ops) & ops["t_return"].notna(), ["t_invoke", "t_return", "term"]]
-    invoked, returned, terms = ok.fillna({"term": -1}).to_numpy(dtype="int64").T
+    leader_events = sorted(events_of(events, "leader"), key=lambda event: event.at_ns)
+    first_by_term: dict[int, tuple[int, int]] = {}
+    for at_ns, member, details in leader_events:
+        if type(term := details.get("term")) is not int or not 0 <= term <= INT64_MAX or member is None:
+            raise RunError("an event of kind leader needs its member, and `term` in its details; record both")
+        first_by_term.setdefault(term, (member, at_ns))
+    invoked, returned, terms = _answers(ops, "t_invoke", "t_return", "term")
     changes = []
-    first_of_each_term = leader_events.drop_duplicates("term").sort_values("term", kind="stable")
-    for term, member, t_leader in zip(
-        first_of_each_term["term"], first_of_each_term["member"], first_of_each_term["t_event"], strict=True
-    ):
+    for term, (member, t_leader) in sorted(first_by_term.items()):
         # An answer without a term (-1) counts as the new leader's if the operation began after the election.
         is_by_new_leader = (terms >= term) | ((terms < 0) & (invoked >= t_leader))
         answered = int(returned[is_by_new_leader].min(initial=INT64_MAX))

@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raft_actors.analysis.frames import detail
-from raft_actors.analysis.run import Run
+from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.faults import KILLS, hits_peer
 
 ABSENT: Final = ("down", "paused")
@@ -31,6 +31,7 @@ class Span(NamedTuple):
     term: int | None = None
 
 
+@cached
 def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
     """Returns the member's states in order, from its first event until `t_end`."""
     faults = run.faults[(run.faults["target"] == member) & hits_peer(run.faults)]

@@ -339,6 +339,7 @@ class TestVerdicts:
             (STALE, by_version._Order, "_check_commit_reads"),
         ],
     )
+    @pytest.mark.long
     def test_the_time_budget_bounds_each_phase(
         self, monkeypatch: pytest.MonkeyPatch, last: Row, module: object, step: str
     ) -> None:
@@ -493,9 +494,9 @@ class TestTheCommand:
     @pytest.mark.parametrize(
         ("rows", "code", "said"),
         [
-            (GOOD, 0, "OK: 3 calls on 1 keys are linearizable"),
-            ([*GOOD, LATE], 1, "ILLEGAL: 4 calls on 1 keys are not linearizable"),
-            ([*GOOD, op("put_many", 30, None)], 3, "UNKNOWN: 3 calls on 1 keys could not be decided"),
+            (GOOD, 0, "OK: 3 calls on 1 key are linearizable"),
+            ([*GOOD, LATE], 1, "ILLEGAL: 4 calls on 1 key are not linearizable"),
+            ([*GOOD, op("put_many", 30, None)], 3, "UNKNOWN: 3 calls on 1 key could not be decided"),
         ],
     )
     def test_the_exit_code_is_the_verdict(self, tmp_path: Path, rows: list[Row], code: int, said: str) -> None:
@@ -522,7 +523,7 @@ class TestTheCommand:
         result = invoke(path, option, tmp_path / "a file" / "below")
         assert (result.exit_code, result.stdout.splitlines()[0]) == (
             1,
-            "ILLEGAL: 4 calls on 1 keys are not linearizable",
+            "ILLEGAL: 4 calls on 1 key are not linearizable",
         )
         assert "its output is incomplete" in result.stderr
         assert "Traceback" not in result.output
@@ -530,7 +531,8 @@ class TestTheCommand:
         assert result.exit_code == 2
 
     @pytest.mark.long
-    def test_the_page_shows_the_calls_that_have_no_order(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    @pytest.mark.usefixtures("without_figures")
+    def test_the_page_shows_the_calls_that_have_no_order(self, tmp_path: Path) -> None:
         for name, rows, is_shown in (("bad", [*GOOD, LATE], True), ("torn", TORN, True), ("good", GOOD, False)):
             path = recorded(tmp_path / name, rows)
             result = CliRunner().invoke(command_line.main, ["report", str(path)])
@@ -538,8 +540,6 @@ class TestTheCommand:
             page = (path / "report.html").read_text()
             assert ("The calls that have no order" in page) == is_shown
             assert (">late</td>" in page) == (name == "bad")
-            # Pixels are most of a page's cost, so only the first page gets them. The next test draws TORN's anomaly.
-            monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
 
     @pytest.mark.long
     def test_an_anomaly_across_keys_also_gets_a_figure(self, tmp_path: Path) -> None:
@@ -556,6 +556,7 @@ class TestTheCommand:
         result = invoke(recorded(tmp_path / "run", GOOD), "--time-budget", 0)
         assert (result.exit_code, result.stdout.splitlines()[0]) == (3, "UNKNOWN: the run could not be decided")
 
+    @pytest.mark.long
     def test_a_search_beyond_the_memory_budget_is_undecided(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", ENDLESS, began="created")
         result = invoke(path, "--memory-budget", 8)
