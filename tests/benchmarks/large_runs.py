@@ -1,4 +1,4 @@
-"""How long it takes to load, check and report a large recorded run, and how much memory that needs.
+"""How long it takes to load, summarise, check and report a recorded run, and how much memory that needs.
 
 Each measurement is a process of its own, which runs this file with one tree's package. So this file imports nothing
 from `tests`. The first tree writes the runs, because a later version reads an earlier one's files.
@@ -6,22 +6,28 @@ from `tests`. The first tree writes the runs, because a later version reads an e
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import resource
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
 from hashlib import blake2b
-from itertools import islice
+from itertools import islice, product
 from pathlib import Path
 from random import Random
 from statistics import median
 from typing import Any, Final
 
+import raft_actors
 from raft_actors import analysis
 from raft_actors.recording.columns import LINE_ROWS_MAX, lines_of
 from raft_actors.recording.writer import RunFacts, RunWriter
@@ -41,7 +47,7 @@ TIMED_OUT: Final = "with ten timed-out puts"
 APPENDS: Final = "with appends"
 HASHED: Final = "with appends, values hashed"
 """A base may be too old for hashes, so it checks the run `APPENDS` instead."""
-TARGETS: Final = {
+CHECK_TARGETS: Final = {
     (TIMED_OUT, "check, s"): (10, 20),
     (APPENDS, "check, s"): (6, 12),
     (HASHED, "check, s"): (6, 12),
@@ -52,11 +58,50 @@ TARGETS: Final = {
 }
 """By run and figure: how many times better than release 2.2.0 it must be, and the aim."""
 
+SMALL: Final = "small, simulated"
+LINES: Final = "large, as JSON lines"
+CLOSED: Final = "large, closed"
+TARGETS: Final = {
+    (SMALL, "summary, ms"): (4, 8),
+    (CLOSED, "summary of a third, ms"): (1.8, 4),
+    (SMALL, "sim.run, ms"): (1.5, 2.5),
+    (CLOSED, "load_run, s"): (1.3, 2),
+    (CLOSED, "peak after load_run, MB"): (1.3, 2),
+    (SMALL, "report, s"): (1.1, 1.5),
+    (LINES, "load_run, s"): (1, 1.5),
+    (LINES, "peak after load_run, MB"): (0.9, 1),
+}
+"""The same against commit 5db730929, the last one whose loader did not use Arrow."""
 
-def run_large_runs(
+
+def run_analysis(
     trees: Mapping[str, Path], operations: int, turns: int, say: Callable[[str], None]
 ) -> dict[tuple[str, str], dict[str, list[float]]]:
-    """Returns the values of each target by tree, one for each turn. The trees alternate; the last one is ours."""
+    """Returns the values of `TARGETS` by tree, one for each turn. The trees work at once, under the same load."""
+    figures: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, ThreadPoolExecutor() as pool:
+
+        def in_all_trees(task: str, kind: str) -> dict[str, dict[str, float]]:
+            results = pool.map(lambda name: _in_tree(trees[name], task, Path(folder, name, kind)), trees)
+            return dict(zip(trees, results, strict=True))
+
+        say(f"writing and closing {operations:,} operations")
+        _in_tree(next(iter(trees.values())), "write", written := Path(folder, "written"), PLAIN, operations)
+        for name, kind in product(trees, (LINES, CLOSED)):
+            shutil.copytree(written, Path(folder, name, kind))
+        in_all_trees("close", CLOSED)
+        for turn, (task, kind) in product(range(turns), [("small", SMALL), ("load", LINES), ("load", CLOSED)]):
+            say(f"turn {turn + 1} of {turns}: {kind}")
+            for name, measured in in_all_trees(task, kind).items():
+                for figure, value in measured.items():
+                    figures[kind, figure][name].append(value)
+    return {target: figures[target] for target in TARGETS}
+
+
+def run_checks(
+    trees: Mapping[str, Path], operations: int, turns: int, say: Callable[[str], None]
+) -> dict[tuple[str, str], dict[str, list[float]]]:
+    """Returns the values of `CHECK_TARGETS` by tree, one for each turn. The trees alternate; the last one is ours."""
     figures: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     oldest, ours = next(iter(trees.values())), [*trees.values()][-1]
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
@@ -72,7 +117,7 @@ def run_large_runs(
                         measured = _in_tree(tree, "report" if kind == PLAIN else "check", Path(folder, kind))
                     for figure, value in measured.items():
                         figures[kind, figure][name].append(value)
-    return {target: figures[target] for target in TARGETS}
+    return {target: figures[target] for target in CHECK_TARGETS}
 
 
 def target_rows(
@@ -83,7 +128,7 @@ def target_rows(
         row = {"run": kind, "figure": figure} | {name: f"{median(values):.2f}" for name, values in by_tree.items()}
         if len(by_tree) == 2:
             times = median(theirs / ours for theirs, ours in zip(*by_tree.values(), strict=True))
-            must, aim = TARGETS[kind, figure]
+            must, aim = (TARGETS | CHECK_TARGETS)[kind, figure]
             row |= {"times better": f"{times:.2f}", "must": f"{must:g}", "aim": f"{aim:g}"}
             row["reached"] = reached(times, must, aim)
         yield row
@@ -163,8 +208,7 @@ def measure(path: Path, with_report: bool) -> dict[str, float]:
         began_s = time.process_time()
         result = step()
         figures[f"{name}, s"] = time.process_time() - began_s
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        figures[f"peak after {name}, MB"] = peak * (1 if sys.platform == "darwin" else 1024) / 1e6
+        figures[f"peak after {name}, MB"] = _peak_mb()
         return result
 
     run = timed("load_run", lambda: load_run(path))
@@ -176,8 +220,63 @@ def measure(path: Path, with_report: bool) -> dict[str, float]:
     return figures
 
 
+def measure_load(path: Path) -> dict[str, float]:
+    """Loads a run, and summarises its middle third, in which a member is killed."""
+    load_run = analysis.load_run
+    began_s = time.process_time()
+    run = load_run(path)
+    figures = {"load_run, s": time.process_time() - began_s, "peak after load_run, MB": _peak_mb()}
+    third = replace(run, ops=run.ops[len(run.ops) // 3 : 2 * len(run.ops) // 3].reset_index(drop=True))
+    return figures | {"summary of a third, ms": _summary_ms(third, repeats=3)}
+
+
+def measure_small(report: Path) -> dict[str, float]:
+    """Analyses the README's experiment. The first load also imports, so the median leaves it out."""
+    loads_s = []
+    for _ in range(3):
+        with raft_actors.simulate(members=3, seed=1) as sim:
+            store = sim.connect()
+            for share in (0, 0.01, 0.1):
+                sim.faults.drop(request=share)
+                for number in range(200):
+                    store.put("n", number)
+            sim.faults.heal()
+            sim.faults.kill("leader")
+            store.get("n")
+        loads_s.append(_cpu_s(partial(getattr, sim, "run")))
+    return {
+        "sim.run, ms": 1000 * median(loads_s),
+        "summary, ms": _summary_ms(sim.run, repeats=11),
+        "report, s": _cpu_s(partial(analysis.write_report, sim.run, analysis.check_run(sim.run), report)),
+    }
+
+
+def _summary_ms(run: analysis.Run, repeats: int) -> float:
+    return 1000 * median(_cpu_s(partial(analysis.summary, run, by="fault")) for _ in range(repeats))
+
+
+def _cpu_s(step: Callable[[], object]) -> float:
+    gc.freeze()  # or a collection of the earlier steps' objects would count for this one
+    began_s = time.process_time()
+    step()
+    return time.process_time() - began_s
+
+
+def _peak_mb() -> float:
+    if sys.platform == "darwin":
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e6
+    # On Linux, `ru_maxrss` begins at the peak of the process that has started this one.
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
+
+
 if __name__ == "__main__":
     task, run_path, *rest = sys.argv[1:]
-    if task == "write":
-        write_run(Path(run_path), rest[0], int(rest[1]))
-    print(json.dumps({} if task == "write" else measure(Path(run_path), with_report=task == "report")))
+    tasks: dict[str, Callable[[Path], object]] = {
+        "write": lambda path: write_run(path, rest[0], int(rest[1])),
+        "close": lambda path: {"is_closed": analysis.close_run(path)},
+        "check": partial(measure, with_report=False),
+        "report": partial(measure, with_report=True),
+        "load": measure_load,
+        "small": measure_small,
+    }
+    print(json.dumps(tasks[task](Path(run_path)) or {}))
