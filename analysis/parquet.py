@@ -44,7 +44,8 @@ def _name_columns(frame: FrameSchema) -> list[str]:
 
 def _to_arrow(values: pd.Series[Any]) -> Any:
     if isinstance(values.dtype, pd.CategoricalDtype) and values.dtype.categories.dtype == object:
-        values = values.cat.rename_categories(values.cat.categories.astype("string"))  # members beside other names
+        names: Any = values.cat.categories.astype("string")  # members beside other names
+        values = values.cat.rename_categories(names)
     return pa.array(values, from_pandas=True)
 
 
