@@ -70,6 +70,7 @@ def test_a_crash_costs_the_time_from_the_last_heartbeat(run: analysis.Run) -> No
     assert "from 5.0 s to 6.0 s and in 2 later gaps" in run.gaps[0]
 
 
+@pytest.mark.usefixtures("without_pixels")
 def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -> None:
     analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
@@ -88,6 +89,7 @@ def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -
     assert "<b>" not in page
 
 
+@pytest.mark.long
 def test_figures_show_ten_actors_and_the_rest(run: analysis.Run) -> None:
     """Actor N has N calls of N ms, each of which writes N bytes."""
     actors = [{"key": f"{n}", "class_name": "C", "process": f"{n}"} for n in range(1, 14) for _ in range(n)]

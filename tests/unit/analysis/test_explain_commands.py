@@ -41,8 +41,8 @@ def test_explain_prints_the_breakdown_and_the_slowest_operations(run: Path) -> N
 
 
 @pytest.mark.long
-def test_the_report_begins_with_the_causes(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+@pytest.mark.usefixtures("without_pixels")
+def test_the_report_begins_with_the_causes(run: Path) -> None:
     printed("report", run)
     answers, rest = (run / "report.html").read_text().split('alt="What the latency is made of"')
     assert f"The cause: {CAUSES['disk']}." in answers

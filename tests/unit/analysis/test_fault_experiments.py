@@ -119,6 +119,7 @@ class TestNoChangeNeedsEvidence:
         ("other", "said"),
         [((20, 40, 314, 900, 2000), "put: cannot tell. The median went from 58 to 314 ms"), ((58,), "put: too short")],
     )
+    @pytest.mark.usefixtures("without_figures")
     def test_a_page_without_evidence_is_not_green(self, other: tuple[int, ...], said: str, tmp_path: Path) -> None:
         verdicts = verdicts_on_the_page(self.scattered(*[58] * 5), self.scattered(*other), tmp_path)
         assert "good" not in dict(verdicts)
@@ -208,8 +209,9 @@ def test_only_the_outage_that_a_fault_leaves_behind_gets_its_label(
 
 
 class TestASweep:
-    @pytest.fixture
-    def run(self) -> Run:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def run(cls) -> Run:
         """No fault; 5 %; 10 %, where a fifth fail; 5 % again; and that with a delay."""
         ops = [*steady(0, 5, 4), *steady(5, 10, 6), *steady(10, 14, 9), *steady(14, 15, 1, "unknown")]
         ops += [*steady(15, 20, 6), *steady(20, 25, 30)]
@@ -317,7 +319,7 @@ def play(step: Step, now_ms: int) -> tuple[Rows, list[float], int]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)  # each example costs a quarter of a second of CPU time, and the machine may be busy
+@pytest.mark.timeout(600)  # it takes seconds of CPU time, and the machine may be busy
 @settings(max_examples=30, deadline=None)
 @given(steps=st.lists(STEPS, min_size=1, max_size=4))
 def test_the_analysis_finds_the_true_gaps_failures_and_percentiles(steps: list[Step]) -> None:

@@ -12,8 +12,9 @@ import math
 import random
 import re
 import time
+from base64 import b64encode
 from dataclasses import replace
-from io import StringIO
+from io import BytesIO, StringIO
 from itertools import combinations, pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +28,7 @@ from matplotlib.text import Text
 from raft_actors import analysis
 from raft_actors.analysis import wording
 from raft_actors.analysis.plots import figures
-from raft_actors.analysis.plots.page import PAGE
+from raft_actors.analysis.plots.page import DPI, PAGE, picture
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
@@ -43,7 +44,7 @@ PICTURES = {
 }
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def killed() -> Run:
     """A put each 10 ms; the leader is killed at 4 s, and 2 s later the next put is acknowledged."""
     before = [op(at / 100, 5) for at in range(400)]
@@ -196,8 +197,9 @@ class TestUnavailability:
 
 
 class TestOneOutageHasOneLength:
-    @pytest.fixture
-    def run(self) -> Run:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def run(cls) -> Run:
         """The leader dies at 2 s and all are caught in reads, which name no term. At 6 s the machine stalls."""
         times = [at / 100 for at in (*range(200), *range(219, 600), *range(630, 900))]
         ops = [op(at, 10) | {"term": 1 + (at > 2)} for at in times]
@@ -212,6 +214,7 @@ class TestOneOutageHasOneLength:
         pd.testing.assert_frame_equal(of_fault, of_change[1:].reset_index(drop=True))
         assert of_fault["gap_ms"].tolist() == [188], "the later stall is not attributed to the kill"
 
+    @pytest.mark.usefixtures("without_figures")
     def test_headline_tables_and_plot_show_the_same_gap(self, run: Run, tmp_path: Path) -> None:
         run = replace(run, ops=run.ops[run.ops["t_invoke"] < 5 * S])
         run = replace(run, meta=run.meta | {"rows": run.meta["rows"] | {"ops": len(run.ops)}})
@@ -242,8 +245,9 @@ class TestOneOutageHasOneLength:
 
 
 class TestPositionsOnTheTimeAxis:
-    @pytest.fixture
-    def run(self) -> Run:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def run(cls) -> Run:
         """Member 1 is killed at 4.9 s and runs again at 6.2 s; twenty operations wait for 300 ms."""
         ops = [op(at / 500, 2) for at in range(5000) if not 2445 <= at < 2600] + [op(4.89, 300)] * 20
         samples = [
@@ -434,19 +438,17 @@ class TestPictures:
         PICTURES[name](run_of([])).figure.canvas.draw()
 
     @pytest.mark.parametrize("name", PICTURES)
-    def test_a_standalone_plot_states_the_runs_conditions(self, name: str, killed: Run) -> None:
-        assert PICTURES[name](killed).figure.get_supxlabel() == "made, 3 members, 1 client, timed from invocations"
+    def test_a_standalone_plot_names_the_conditions_the_fault_and_the_new_leader(self, name: str, killed: Run) -> None:
+        axes = PICTURES[name](killed)
+        assert axes.figure.get_supxlabel() == "made, 3 members, 1 client, timed from invocations"
+        if name in ("rate", "latency", "percentiles", "lag"):
+            assert legend_of(axes)[-1] == "new leader"
+            assert labels_of(axes) == {"kill member 1\ngap 2,005 ms": 4}
 
     def test_the_caption_says_whether_latency_counts_from_due_times(self) -> None:
         due = op(1, 5) | {"t_intended": S, "value_size": 12}
         for ops, said in (([due], "from due times, values of 12 B"), ([due, op(2, 5)], "from due times where given")):
             assert said in analysis.overview(run_of(ops)).get_supxlabel()
-
-    def test_a_fault_and_a_new_leader_are_seen_and_named(self, killed: Run) -> None:
-        for name in ("rate", "latency", "percentiles", "lag"):
-            axes = PICTURES[name](killed)
-            assert legend_of(axes)[-1] == "new leader", name
-            assert labels_of(axes) == {"kill member 1\ngap 2,005 ms": 4}, name
 
     def test_long_conditions_stay_within_the_picture(self, killed: Run) -> None:
         run = replace(
@@ -516,16 +518,29 @@ class TestPictures:
 
 
 class TestTheHtmlReport:
-    def test_a_report_is_one_self_contained_page(self, killed: Run, tmp_path: Path) -> None:
-        path = tmp_path / "page.html"
+    @pytest.fixture(scope="class")
+    @classmethod
+    def page(cls, killed: Run, tmp_path_factory: pytest.TempPathFactory) -> str:
+        path = tmp_path_factory.mktemp("report") / "page.html"
         analysis.write_report(killed, analysis.check_run(killed), path)
-        page = path.read_text()
+        return path.read_text()
+
+    def test_a_picture_is_drawn_once_and_has_the_pixels_of_savefig(self, killed: Run) -> None:
+        ours, theirs, drawings = analysis.plot_rate(killed).figure, analysis.plot_rate(killed).figure, []
+        ours.canvas.mpl_connect("draw_event", drawings.append)
+        theirs.supxlabel("")
+        theirs.savefig(saved := BytesIO(), format="png", dpi=DPI)
+        is_same = b64encode(saved.getvalue()).decode() in picture("", ours)
+        assert (is_same, len(drawings)) == (True, 1)
+
+    def test_a_report_is_one_self_contained_page(self, page: str) -> None:
         assert "The store&#x27;s longest gap in its answers was 2 s, after “kill member 1” at 4.0 s." in page
         assert "http" not in page.replace("http-equiv", "")
         assert page.count("<img") == 5
         assert len(page) < 5_000_000
         json.dumps(page)
 
+    @pytest.mark.usefixtures("without_figures")
     def test_the_longest_silence_is_said_without_a_fault_too(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(30)]
         for ops, faults, said in (
@@ -542,6 +557,7 @@ class TestTheHtmlReport:
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()
 
+    @pytest.mark.usefixtures("without_figures")
     def test_an_open_loop_is_timed_in_both_ways(self, tmp_path: Path) -> None:
         run = run_of([op(2, 5) | {"t_intended": S}, op(3, 7)])
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
@@ -552,6 +568,7 @@ class TestTheHtmlReport:
         )
         assert (">1,005</td>" in waited, ">5</td>" in took, ">7</td>" in took) == (True, True, False)
 
+    @pytest.mark.usefixtures("without_figures")
     def test_each_reason_is_said_once(self, killed: Run, tmp_path: Path) -> None:
         void = [fault(4.0) | {"params": {"took_effect": False}}]
         told = {"closed": False, "dropped": {"ops": 7, "rpcs": 8}, "lines_unreadable": {"ops": 1}, "rows": {}}
@@ -561,6 +578,7 @@ class TestTheHtmlReport:
         for words in ("cut off", "7 rows of ops", "8 rows of rpcs", "lines of ops", "did nothing"):
             assert len([sentence for sentence in said if words in sentence]) == 1, words
 
+    @pytest.mark.usefixtures("without_figures")
     def test_a_silence_long_after_a_fault_is_not_said_to_follow_it_at_once(self, tmp_path: Path) -> None:
         answered = [op(at / 10, 100) for at in range(60)]
         for at_s, said in ((3, "2.5 s, at 6.0 s: 3.0 s after “slow member 1”."), (6, "2.5 s, after “slow")):
@@ -568,24 +586,24 @@ class TestTheHtmlReport:
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()
 
-    def test_conditions_use_readable_units(self, killed: Run, tmp_path: Path) -> None:
-        analysis.write_report(killed, analysis.check_run(killed), tmp_path / "page.html")
-        told = (tmp_path / "page.html").read_text().split("<h2>Conditions</h2>")[1]
+    def test_conditions_use_readable_units(self, page: str) -> None:
+        told = page.split("<h2>Conditions</h2>")[1]
         assert ">10.0 s</td>" in told
         assert ">1970-01-01 00:00:00 UTC</td>" in told
         assert "_ns<" not in told
 
+    @pytest.mark.usefixtures("without_figures")
     def test_times_are_shown_to_the_millisecond(self, tmp_path: Path) -> None:
-        run = run_of([op(at / 10, 100) for at in range(20_000)], 2000, faults=[fault(1234.5678)])
+        run = run_of([op(at, 1000) for at in range(2000)], 2000, faults=[fault(1234.5678)])
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
         assert ">1,234.568</td>" in (tmp_path / "page.html").read_text()
 
-    def test_columns_of_numbers_sort_as_numbers(self, killed: Run, tmp_path: Path) -> None:
-        analysis.write_report(killed, analysis.check_run(killed), tmp_path / "page.html")
-        values = re.findall('data-value="([^"]*)"', (tmp_path / "page.html").read_text())
+    def test_columns_of_numbers_sort_as_numbers(self, page: str) -> None:
+        values = re.findall('data-value="([^"]*)"', page)
         assert len(values) > 20
         assert all(math.isfinite(float(value)) for value in values)
 
+    @pytest.mark.usefixtures("without_pixels")
     def test_a_comparison_page_states_its_verdict(self, killed: Run, tmp_path: Path) -> None:
         slow = run_of([op(at / 100, 9) for at in range(1000)])
         for runs, said in (
@@ -598,6 +616,7 @@ class TestTheHtmlReport:
             assert page.count("<img") == 3
 
 
+@pytest.mark.usefixtures("without_figures")
 def test_a_comparison_page_lists_its_caveats(tmp_path: Path) -> None:
     one, other = (run_of([op(at / 100, 9, number=at % clients) for at in range(1000)]) for clients in (1, 4))
     for runs, said in (

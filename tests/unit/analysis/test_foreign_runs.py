@@ -75,14 +75,20 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.long
 @pytest.mark.filterwarnings("error")  # Matplotlib's warning of a missing glyph repeats the control character
 class TestFigures:
-    TEXT = "_$x^$\x1b"
+    TEXT = "_$x^$\x1b\x9b\u202e\r"
+    IN_THE_PAGES = frozenset(
+        f"plot_{name}" for name in ("rate", "latency", "percentiles", "call_times", "attribute_writes")
+    )
+    """`test_the_pages_are_written` draws these, with the same arguments."""
 
     @pytest.fixture(scope="class")
     @classmethod
     def marked(cls, tmp_path_factory: pytest.TempPathFactory) -> analysis.Run:
         return analysis.load_run(write(tmp_path_factory.mktemp("figures") / cls.TEXT, cls.TEXT))
 
-    @pytest.mark.parametrize("name", [name for name in analysis.__all__ if name.startswith("plot_")])
+    @pytest.mark.parametrize(
+        "name", sorted({name for name in analysis.__all__ if name.startswith("plot_")} - IN_THE_PAGES)
+    )
     def test_a_plot_draws_foreign_text(self, marked: analysis.Run, name: str) -> None:
         arguments = {
             "plot_tail": (marked, "client"),
@@ -97,7 +103,7 @@ class TestFigures:
     def test_a_legend_names_the_client(self, marked: analysis.Run) -> None:
         with without_pyplot():
             (entry,) = analysis.plot_tail(marked, "client").get_legend().get_texts()
-        assert entry.get_text() == r" _\$x^\$\x1b"
+        assert entry.get_text() == r" _\$x^\$\x1b\x9b\u202e\r"
 
     def test_the_pages_are_written(self, marked: analysis.Run, tmp_path: Path) -> None:
         analysis.write_report(marked, analysis.check_run(marked), tmp_path / "report.html")
@@ -195,10 +201,11 @@ class TestLinks:
             ("check RUN --figures RUN --export RUN/history", ["illegal-0.png", "illegal-numbers.png", "history"]),
         ],
     )
+    @pytest.mark.usefixtures("without_figures")
     def test_a_command_replaces_a_link_with_a_file_of_mode_0600(
         self, tmp_path: Path, victim: Path, arguments: str, names: list[str]
     ) -> None:
-        """Drawing is slow, so this test also checks what these commands print."""
+        """Also checks what these commands print. `TestFigures` renders the pages of a foreign run."""
         run = write(tmp_path / FOREIGN, FOREIGN)
         for name, link in zip(names, (os.symlink, os.link, os.symlink), strict=False):
             link(victim, run / name)

@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.analysis import frame_from_rows, phases, plot_tails, rate, summary, write_comparison
-from raft_actors.analysis.plots import report
 from raft_actors.analysis.stats.summary import quantiles_by
 from tests.support.analysis.runs import points_of, run_of
 
@@ -187,9 +186,8 @@ class TestTwoRuns:
         axes = plot_tails({f"{ms} ms": run_of([op(0, latency_ms=ms)]) for ms in (5, 9)})
         assert {line.get_label(): points_of(line) for line in axes.lines} == {"5 ms": [(5, 1)], "9 ms": [(9, 1)]}
 
-    def test_their_page_says_which_was_slower(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        for name in ("overview", "picture"):  # drawing takes seconds, and test_figures.py checks the pictures
-            monkeypatch.setattr(report, name, lambda *_, **__: "")
+    @pytest.mark.usefixtures("without_figures")
+    def test_their_page_says_which_was_slower(self, tmp_path: Path) -> None:
         one, other = (run_of([op(n, invoke_ms=10 * n, latency_ms=ms) for n in range(1000)]) for ms in (5, 9))
         write_comparison(one, other, tmp_path / "page.html")
         assert "put: slower. The median went from 5 to 9 ms" in (tmp_path / "page.html").read_text()

@@ -165,6 +165,7 @@ class TestCaption:
             figure.bbox.contains(*corner) for text in axes.texts for corner in text.get_window_extent().corners()
         )
 
+    @pytest.mark.usefixtures("without_figures")
     def test_the_report_has_it_and_the_votes_under_load(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         shown: list[Axes] = []
 
@@ -175,6 +176,7 @@ class TestCaption:
             return page.picture(title, figure, **options)
 
         monkeypatch.setattr(report, "picture", picture)
+        monkeypatch.setattr(report, "plot_messages", analysis.plot_messages)
         busy = election(*(rpc(2.995 + at / 1e5, 0, 2, "dropped") for at in range(1000)))
         for run in (election(faults=[fault(5)]), busy):
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")

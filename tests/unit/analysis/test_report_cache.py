@@ -16,6 +16,7 @@ from tests.support.analysis.runs import S, event, fault, op, run_of, steady
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_pixels")
 def test_a_report_computes_each_table_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its text, its tables and two of its figures need the faults' costs and the stalls. A run itself keeps nothing."""
     calls: Counter[str] = Counter()
@@ -26,7 +27,6 @@ def test_a_report_computes_each_table_once(tmp_path: Path, monkeypatch: pytest.M
 
     for module, name in ((gaps, "Gaps"), (outages, "_periods"), (disturbances, "_stalling_faults")):
         monkeypatch.setattr(module, name, partial(counted, name, getattr(module, name)))
-    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
     stall = event(3, 0, "stall", process="peer", ms=300, cpu_ms=0)
     run = run_of([*steady(0, 1), op(1, 2000), *steady(3, 4)], faults=[fault(1)], events=[stall])
     analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")

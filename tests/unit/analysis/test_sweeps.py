@@ -45,8 +45,9 @@ def one_a_second(*rules: Any) -> Rows:
     return [network_fault(second, second + 1, each) for second, each in enumerate(rules, start=1)]
 
 
-@pytest.fixture
-def sweep(tmp_path: Path) -> Run:
+@pytest.fixture(scope="module")
+def sweep(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    tmp_path = tmp_path_factory.mktemp("sweep")
     rpcs = [{"method": "query", "src": 0, "dst": 1, "t_sent": second * S, "outcome": "ok"} for second in (0, 2)]
     faults = one_a_second(Plan().drop(request=0.1), Plan().drop(request=0.2))
     command = {"time": 0, "kind": "command", "details": {"line": "raft-kv bench --drop <shares>"}}
