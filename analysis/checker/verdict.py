@@ -535,7 +535,7 @@ def _skipped_count(run: Run, deadline: CheckDeadline) -> int:
 def _numbered(op_ids: pd.Series[str]) -> tuple[Any, Any]:
     """Splits each id such as "a-7-12" into a code for its client and its number, which is 0 for any other id."""
     clients, prefixes = op_ids.str.rstrip("0123456789").factorize()
-    sizes = [len(prefix) if re.fullmatch(".+-", prefix) else 0 for prefix in prefixes.tolist()]
+    sizes = [len(prefix) if re.fullmatch(".+-", prefix) else 0 for prefix in map(str, prefixes.tolist())]
     prefix_sizes = np.array(sizes, "int64")[clients]
     numbers = np.zeros(len(op_ids), dtype="int64")
     for size in filter(None, pd.unique(prefix_sizes)):

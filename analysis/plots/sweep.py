@@ -117,7 +117,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     if seeds:
         title += of_seeds(len(seeds))
     if left_out := sum(each.table["count"].sum() for each in runs) - drawn["count"].sum():
-        title += f" ({counted(left_out, 'other is', 'others are')} left out)"
+        title += f" ({counted(int(left_out), 'other is', 'others are')} left out)"
     axes.set_title(literal(title), loc="left", fontsize=10)
     return axes
 
