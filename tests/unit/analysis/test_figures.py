@@ -354,6 +354,7 @@ class TestARunOrItsFrame:
             function(killed.faults, *[killed.faults] * (len(self.FRAMES_OF[name]) - 1))
 
     @pytest.mark.parametrize("name", sorted({*analysis.__all__} - TAKE_NO_RUN))
+    @pytest.mark.usefixtures("without_figures")
     def test_every_function_works_or_says_what_it_wants(self, name: str, killed: Run, tmp_path: Path) -> None:
         function = getattr(analysis, name)
         required = [each.name for each in inspect.signature(function).parameters.values() if each.default is each.empty]
