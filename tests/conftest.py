@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests.support import as_macos, azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
@@ -47,6 +48,10 @@ pytest_plugins = [
 # A failure must repeat on any machine, however busy the machine is.
 settings.register_profile("repeatable", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
+
+# Hypothesis would parse every imported module of ours, and draw some of its literals. That takes seconds, and a test
+# would get other examples alone than in a whole run. There is no setting for it.
+pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
 
 
 CLUSTER_TIMEOUT_S = 600

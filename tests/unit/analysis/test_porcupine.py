@@ -21,6 +21,7 @@ from raft_actors.analysis.checker.porcupine import write_porcupine
 from raft_actors.recording.fingerprints import Fingerprint
 from tests.support.analysis.any_calls import any_call
 from tests.support.analysis.calls import NOT_DONE, UNKNOWN, append, call, delete, get, put
+from tests.support.strategies import CHARACTERS
 
 pytestmark = pytest.mark.quick
 
@@ -165,7 +166,7 @@ class TestValues:
         )
         assert one == other == {"type": "frozenset", "items": ["a", "b", "c"]}
 
-    @given(st.text())
+    @given(st.text(CHARACTERS))
     @pytest.mark.long
     def test_a_text_stays_on_its_line(self, text: str) -> None:
         (line,) = lines(put(0, 9, text, 1))

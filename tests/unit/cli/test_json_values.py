@@ -16,12 +16,11 @@ from raft_actors.kv.cli.render import document_text, json_text, read_json, to_js
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import INT64_MAX, INT64_MIN, decode
 from tests.support.kv.store import to_encoded
+from tests.support.strategies import CHARACTERS
 
 pytestmark = pytest.mark.quick
 
-TEXTS = st.text(st.characters(codec="utf-8")) | st.sampled_from(
-    ["kv:bytes", "kv:dict", "kv:", "\r\n", "\x1b[2J", "\x85"]
-)
+TEXTS = st.text(CHARACTERS) | st.sampled_from(["kv:bytes", "kv:dict", "kv:", "\r\n", "\x1b[2J", "\x85"])
 LEAVES = (
     st.none()
     | st.booleans()

@@ -62,6 +62,7 @@ from raft_actors.protocol.peer_messages import (
     encode_join,
 )
 from tests.support.core.builders import encode_entry, without_heads
+from tests.support.strategies import CHARACTERS
 
 u64 = st.integers(0, 2**64 - 1)
 u32 = st.integers(0, 2**32 - 1)
@@ -113,7 +114,7 @@ messages = st.one_of(
 incarnations = st.builds(Incarnation, directory_id=ids, start_count=u64)
 envelopes = st.builds(Envelope, cluster_id=ids, sender=u32, incarnation=incarnations, to=u32, message=messages)
 geneses = st.builds(
-    Genesis, cluster_id=ids, group=st.text(max_size=20), configuration=configurations, settings=st.binary()
+    Genesis, cluster_id=ids, group=st.text(CHARACTERS, max_size=20), configuration=configurations, settings=st.binary()
 )
 hellos = st.builds(Hello, cluster_id=ids, sender=u32, incarnation=incarnations)
 ends = st.builds(PeerEnded, cluster_id=ids, member_id=u32, incarnation=incarnations)

@@ -31,10 +31,15 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import ITEMS_MAX, Codec, Malformed
 from tests.support.application.builders import EPOCH, Journal
 from tests.support.application.messages import MESSAGES
+from tests.support.strategies import CHARACTERS
 
 anything = st.recursive(
-    st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.binary(max_size=20) | st.text(max_size=5),
-    lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=3), inner, max_size=2),
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**64 - 1)
+    | st.binary(max_size=20)
+    | st.text(CHARACTERS, max_size=5),
+    lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(CHARACTERS, max_size=3), inner, max_size=2),
     max_leaves=12,
 )
 

@@ -73,6 +73,7 @@ from raft_actors.kv.protocol.results import (
 )
 from tests.support import error_cases
 from tests.support.kv.waiters import entry
+from tests.support.strategies import CHARACTERS
 
 LIMITS = Limits(key_bytes_max=4, value_bytes_max=4, batch_bytes_max=100)
 X = Encoded(b"\x01x")
@@ -342,7 +343,9 @@ class TestResults:
             decode_version(encode_number(0))
 
 
-FIELDS = st.one_of(st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.text(max_size=5), st.binary())
+FIELDS = st.one_of(
+    st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.text(CHARACTERS, max_size=5), st.binary()
+)
 
 
 class TestRowsOfFields:

@@ -29,6 +29,7 @@ from raft_actors.kv.errors import InvalidArgument, PickleForbidden, TypeMismatch
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import DEPTH_MAX, LOGGED_MAX, _log_pickled, decode, encode
 from tests.support import error_cases
+from tests.support.strategies import CHARACTERS
 
 MIB = 1024 * 1024
 Point = namedtuple("Point", "x y")
@@ -67,7 +68,7 @@ LEAVES = st.one_of(
     st.booleans(),
     st.integers(-(2**63), 2**63 - 1),
     st.floats(),
-    st.text(st.characters(exclude_categories=["Cs"])),
+    st.text(CHARACTERS),
     st.binary(),
 )
 NATIVE = st.recursive(
@@ -75,7 +76,7 @@ NATIVE = st.recursive(
     lambda inner: st.one_of(
         st.lists(inner, max_size=5),
         st.lists(inner, max_size=5).map(tuple),
-        st.dictionaries(st.text(max_size=5), inner, max_size=5),
+        st.dictionaries(st.text(CHARACTERS, max_size=5), inner, max_size=5),
     ),
     max_leaves=12,
 )
