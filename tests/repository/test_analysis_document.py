@@ -13,8 +13,6 @@ from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.repository.blocks import blocks
 
-pytestmark = pytest.mark.quick
-
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "runs.md"
 GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
 MS = 1_000_000
@@ -69,6 +67,7 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.long
 def test_the_code_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3)) as writer:

@@ -27,7 +27,7 @@ from tests.support.kv import durable_errors
 from tests.support.kv.durable import DurableRig, Exited, after, answer_lost, call, die, passes
 from tests.support.kv.watched import WatchedServers
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("rig")]
+pytestmark = pytest.mark.usefixtures("rig")
 
 TARGET = ActorKeys("it")
 
@@ -99,6 +99,7 @@ def subtrees(store: kv.Client) -> int:
     return len({key.split("/")[3] for key in store.scan(TARGET.data)})
 
 
+@pytest.mark.quick
 def test_a_running_actor_goes_back_with_its_aliases_and_its_calls(store: kv.Client) -> None:
     actor = shop()
     first = actor.order("a")

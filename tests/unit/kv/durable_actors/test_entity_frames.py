@@ -29,8 +29,6 @@ from raft_actors.kv.server import machine
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.waiters import LONG_S
 
-pytestmark = pytest.mark.quick
-
 Entities = kv.types.Entities
 
 
@@ -86,6 +84,7 @@ def before_first(monkeypatch: pytest.MonkeyPatch, name: str, event: Callable[[],
     monkeypatch.setattr(data_frame, name, interrupted)
 
 
+@pytest.mark.quick
 def test_iteration_yields_every_page_and_in_creates_nothing(chat: Entities, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (list(chat), bool(chat)) == ([], True)
     put(chat, *"edcba")
@@ -104,6 +103,7 @@ def test_an_event_loop_may_look_at_a_collection(chat: Entities) -> None:
     assert asyncio.run(read_collection()) == (True, ["ann"], {"ann": 0})
 
 
+@pytest.mark.quick
 @both_ways
 def test_a_frame_has_each_entitys_attributes_size_and_last_change_and_writes_nothing(
     is_large: None, chat: Entities, kv_store: kv.Client, kv_clock: ManualClock

@@ -16,8 +16,6 @@ from tests.support.kv.waiters import LONG_S
 from tests.support.releases import RELEASES, ReleaseData
 from tests.support.releases.replay import content_of, histories
 
-pytestmark = pytest.mark.quick
-
 
 class Heir:
     """An entity that continues from any state."""
@@ -29,6 +27,7 @@ class Heir:
         self.text = text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES)
 def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path: Path, kv_store: kv.Client) -> None:
     for block in content_of(histories(ReleaseData.unpack(release, tmp_path))["backup"]).blocks:
