@@ -61,6 +61,8 @@ $(VENV)/.package: pyproject.toml raft_actors/_version.py $(CONSTRAINTS) $(VENV)/
 $(STAMP): $(VENV)/.package
 	@echo "Installing the tools for tests and checks ..." >&2
 	@$(call install,$(VENV),--group dev)
+	@# Otherwise each of the test processes that start together would compile these modules for itself.
+	@$(RUN) compileall -q -j 0 raft_actors kv analysis tests/support
 	@touch $@
 
 # The Python of .ci/run: the oldest supported version.
@@ -88,7 +90,7 @@ clean: ## Delete build output, caches and the virtual environment.
 verify: lint ## Before a commit: lint, and the short tests that need no Ray.
 	$(PYTEST) -q -n 2 --tier=quick,default --lane=main,kv,cpu_only
 
-test: $(STAMP) ## Before a pull request: the quick tests, which cover every public call, also on Ray. ## ARGS=--shuffle=7
+test: $(STAMP) ## Before a pull request: the quick tests, which cover every public call of the store, also on Ray. ## ARGS=--shuffle=7
 	@$(call run-parts,quick quick-kv quick-on-ray)
 
 release-check: ## Before a release: the checks that are too slow for CI, in over two hours. ## PARTS='test-macos test-pickles'

@@ -43,7 +43,7 @@ jobs:
         with:
           name: logs
           path: |
-            build/background.log
+            build/*.log
             build/tests
 
   macos:

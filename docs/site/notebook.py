@@ -21,7 +21,7 @@ from traitlets.config import Config
 DOCS = Path(__file__).resolve().parents[1]
 SOURCES = (DOCS / "examples" / "reading_a_run.ipynb", DOCS / "raft-by-experiment.md")
 TIMEOUT_S = 900
-"""For the kernel's start, and for each cell. CI builds the manual at the lowest priority."""
+"""For the kernel's start, and for each cell. CI builds the manual at a low priority."""
 DRAWS = re.compile(r"(plot\w*|resources)\(")
 """A cell that calls such a function must show exactly one figure."""
 

@@ -14,6 +14,8 @@ from typing import Final
 from tests.campaigns.mutants.mutant import Mutant
 
 ROOT: Final = Path(__file__).resolve().parents[3]
+UNFINISHED_BYTECODE: Final = shutil.ignore_patterns("*.pyc.*")
+"""Another process may be writing such a file, and rename it during a copy."""
 
 _GIT_S: Final = 60
 _CODE: Final = ("raft_actors", "kv", "analysis", "tests")
@@ -35,7 +37,7 @@ def scratch_copy(root: Path = ROOT) -> Iterator[Path]:
                 shutil.copy2(source, target, follow_symlinks=False)
         for cache in (each for folder in _CODE for each in (root / folder).rglob("__pycache__")):
             # Compiling takes longer than most catches. A patched file has a new time, so its bytecode is not used.
-            shutil.copytree(cache, scratch / cache.relative_to(root), dirs_exist_ok=True)
+            shutil.copytree(cache, scratch / cache.relative_to(root), ignore=UNFINISHED_BYTECODE, dirs_exist_ok=True)
         yield Path(scratch)
 
 
