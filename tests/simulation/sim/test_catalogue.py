@@ -6,7 +6,7 @@ prints the seed and the command that replays it.
 
 from __future__ import annotations
 
-from itertools import cycle
+from itertools import cycle, pairwise, starmap
 from typing import Final
 
 import pytest
@@ -24,19 +24,23 @@ pytestmark = pytest.mark.cpu_only
 SEEDS: Final = 200
 REAL_TIME_SEEDS: Final = 10
 SEEDS_PER_TEST: Final = 10
-MORE_SEEDS_PER_TEST: Final = {"figure8": 50}
+SAMPLED_SEEDS: Final = 2
+MORE_SAMPLED_SEEDS: Final = {"figure8": 50}
 """Ten seeds of this row miss a leader that commits an old entry by counting replicas."""
+
+
+def seed_ranges(row: Row) -> list[range]:
+    """Divides the row's seeds among tests. The first range is the sample of `make test-rest`."""
+    sampled = MORE_SAMPLED_SEEDS.get(row.name, SAMPLED_SEEDS)
+    last = REAL_TIME_SEEDS if row.real_time else SEEDS
+    bounds = [1, *range(sampled + 1, last + 1, SEEDS_PER_TEST), last + 1]
+    return list(starmap(range, pairwise(bounds)))
+
+
 PARTS: Final = [
-    pytest.param(
-        row,
-        range(first, min(first + step, last + 1)),
-        id=f"{row.name}-{first}",
-        marks=[pytest.mark.catalogue] if first > 1 else [],
-    )
+    pytest.param(row, seeds, id=f"{row.name}-{seeds.start}", marks=[pytest.mark.catalogue] if seeds.start > 1 else [])
     for row in ALL_ROWS
-    for last in (REAL_TIME_SEEDS if row.real_time else SEEDS,)
-    for step in (MORE_SEEDS_PER_TEST.get(row.name, SEEDS_PER_TEST),)
-    for first in range(1, last + 1, step)
+    for seeds in seed_ranges(row)
 ]
 SERVICE_CASES: Final = [
     pytest.param(

@@ -1,6 +1,6 @@
 """Runs the Raft simulator (world.py) on a sample of seeds, and tests its determinism and its failure reports.
 
-These tests use 70 seeds, and test_rare_cases.py adds tuned worlds.
+These tests use a few dozen seeds, and test_rare_cases.py adds tuned worlds.
 `make campaign NAME=sim` runs any number of seeds.
 """
 
@@ -11,7 +11,6 @@ import random
 import re
 import subprocess
 import sys
-from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -186,11 +185,7 @@ def test_every_required_coverage_counter_is_incremented_somewhere() -> None:
 
 @pytest.mark.long
 def test_a_sample_of_seeds_covers_each_kind_of_membership_change() -> None:
-    counts: Counter[str] = Counter()
-    for world in each_world(range(41, 101)):
-        world.run(EVENTS)
-        counts.update(world.watch.counts)
-    for what in (
+    unseen = {
         "place added",
         "directory added",
         "directory joined",
@@ -202,8 +197,12 @@ def test_a_sample_of_seeds_covers_each_kind_of_membership_change() -> None:
         "machine replaced that lives on",
         "transfer moved",
         "clients learned other members",
-    ):
-        assert counts[what] > 0, f"no {what}: {counts}"
+    }
+    for world in each_world(range(41, 101)):
+        if unseen and world.options.administered:
+            world.run(EVENTS)
+            unseen = {what for what in unseen if not world.watch.counts[what]}
+    assert not unseen
 
 
 def test_every_number_of_slots_is_drawn() -> None:

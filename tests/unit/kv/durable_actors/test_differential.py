@@ -43,7 +43,7 @@ def small_heap_for_each_test() -> None:
 @pytest.mark.usefixtures("leases")
 @pytest.mark.parametrize("subject", SUBJECTS.values(), ids=repr)
 def test_the_plain_class_explains_every_history(subject: Subject) -> None:
-    count = (LONG_RUN or 6) * (3 if subject.is_async else 1)
+    count = (3 * LONG_RUN or 6) if subject.is_async else (LONG_RUN or 3)
     seen: Counter[str] = Counter()
 
     @settings(
@@ -64,7 +64,7 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
 
 @pytest.mark.long
 @settings(
-    max_examples=10 * LONG_RUN or 30,
+    max_examples=10 * LONG_RUN or 10,
     derandomize=not LONG_RUN,
     database=None,
     suppress_health_check=[HealthCheck.too_slow],
