@@ -24,7 +24,9 @@ def test_unit_test_folders_mirror_the_product() -> None:
 
 @pytest.mark.long
 def test_no_file_imports_from_a_test_module() -> None:
-    files = (parse(str(path.relative_to(ROOT)), path.read_text()) for path in TESTS.rglob("*.py"))
+    texts = {str(path.relative_to(ROOT)): path.read_text() for path in TESTS.rglob("*.py")}
+    may_name_one = re.compile(r"[ .(](?<!def )test_")  # to parse all files would take seconds
+    files = (parse(path, text) for path, text in texts.items() if may_name_one.search(text))
     imports = [(file.path, found.name) for file in files for found in file.imports if found.name.startswith("tests.")]
     assert len(imports) > 100
     assert [(path, name) for path, name in imports if ".test_" in name] == []

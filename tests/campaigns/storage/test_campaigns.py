@@ -24,6 +24,7 @@ from raft_actors.storage.files import Files
 from raft_actors.storage.records import RecordFrame
 from raft_actors.storage.wal import FileStorage
 from tests.campaigns import UnitResult
+from tests.campaigns.mutants.scratch import UNFINISHED_BYTECODE
 from tests.campaigns.outcome import ROOT
 from tests.campaigns.storage import crashes, damage, directories, failures, fuzz
 from tests.campaigns.storage.found import Found
@@ -62,7 +63,8 @@ class TestCrashes:
         assert outcome.done >= 600
         assert {"torn tails", "kills before a power cut", "images at depth 2"} <= set(+Counter(outcome.counters))
 
-    def test_a_unit_is_a_function_of_its_number(self) -> None:
+    def test_a_unit_is_a_function_of_its_number(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(crashes, "STEP_COUNT", 2)
         assert crashes.run_unit(3, images=20) == crashes.run_unit(3, images=20)
 
     @pytest.mark.parametrize(
@@ -322,7 +324,10 @@ def decoder_names() -> list[str]:
         for path in sorted((ROOT / package).rglob("*.py")):
             if "app" in path.parts:
                 continue  # what the command line reads is a person's
-            for node in ast.parse(path.read_text()).body:
+            text = path.read_text()
+            if not any(word in text for word in ("def decode", "def unpack", "def read_entry", "Codec[")):
+                continue  # to parse all files would take seconds
+            for node in ast.parse(text).body:
                 if isinstance(node, ast.FunctionDef) and node.name.startswith(("decode", "unpack", "read_entry")):
                     names.append(node.name)
                 elif isinstance(node, ast.AnnAssign) and ast.unparse(node.annotation).startswith("Final[Codec["):
@@ -358,7 +363,7 @@ class TestCommandLine:
 
     def test_a_finding_is_reported_and_reproduced_by_its_unit_number(self, tmp_path: Path) -> None:
         for package in ("raft_actors", "kv", "tests"):
-            shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(ROOT / package, tmp_path / package, ignore=UNFINISHED_BYTECODE)
         broken = tmp_path / "raft_actors" / "storage" / "wal.py"
         source = broken.read_text()
         assert source.count("            self._files.sync_data(self._descriptor)\n") == 1

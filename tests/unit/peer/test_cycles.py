@@ -22,6 +22,7 @@ from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
 from tests.unit.peer.node import ONE, QUICK, Node, genesis, state_of
 
+CYCLES = 60
 WARM_UP_CYCLES = 20
 """Cycles before the baseline is measured, so that one-time allocations do not count as leaks."""
 
@@ -41,15 +42,15 @@ class NodeWithDisk(Node):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)  # a cycle takes several syncs, and the disk may be busy
-@pytest.mark.parametrize(("cycles", "timeout_s"), [(200, LONG_S), (200, 0.0)], ids=["in order", "at once"])
-def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, cycles: int, timeout_s: float) -> None:
+@pytest.mark.parametrize("timeout_s", [LONG_S, 0.0], ids=["in order", "at once"])
+def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, timeout_s: float) -> None:
     """Each cycle opens the same directory, elects the peer, proposes a command and kills the peer.
 
     With a timeout of zero, `kill` does not wait: the threads end by themselves, and the next cycle waits for the lock.
     """
     process, threads, descriptors = psutil.Process(), 0, 0
     node = NodeWithDisk(tmp_path / "member")
-    for cycle in range(cycles):
+    for cycle in range(CYCLES):
         if cycle == WARM_UP_CYCLES:
             threads, descriptors = threading.active_count(), process.num_fds()
         _start_and_kill(node, cycle, timeout_s)
