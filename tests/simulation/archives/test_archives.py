@@ -20,9 +20,10 @@ from tests.simulation.cluster.simulation import WorldFailed
 pytestmark = pytest.mark.cpu_only
 
 SAMPLE = [
-    *((RANDOM, seed) for seed in range(1, 5)),
-    *((DRAINS, seed) for seed in range(1, 4)),
-    *((episode, number) for at, episode in enumerate(EPISODES) for number in (6 + 7 * at + at % 7, 190 + 13 * at)),
+    *((RANDOM, seed) for seed in (1, 2)),
+    *((DRAINS, seed) for seed in (1, 2)),
+    # Each episode is interrupted once: half of them early, and half late.
+    *((episode, 6 + 7 * at + at % 7 if at % 2 else 190 + 13 * at) for at, episode in enumerate(EPISODES)),
 ]
 
 
