@@ -37,8 +37,6 @@ from raft_actors.recording.columns import columns_of, lines_of
 from raft_actors.recording.open_faults import OpenFaults
 from raft_actors.recording.schema import FRAMES
 
-pytestmark = pytest.mark.quick
-
 CUT_1 = Cut(src=0, dst=1)
 MANY = CALLS_ENOUGH
 

@@ -34,8 +34,6 @@ from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import member_path
 from tests.support.peer.running import wait_for
 
-pytestmark = pytest.mark.quick
-
 LONG_S = 61 + os.getpid() % 1000 / 1000
 """A duration unique to this test process, which distinguishes its guards from those of parallel test runs."""
 """No test lasts this long, so a `sleep` of this length belongs to a guard."""

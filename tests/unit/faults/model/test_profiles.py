@@ -15,8 +15,6 @@ import pytest
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import FaultEffect, Message, Part
 
-pytestmark = pytest.mark.quick
-
 DRAWS = 20_000
 
 REQUEST = Message(0, 1, "append_entries", Part.REQUEST)
