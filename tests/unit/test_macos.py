@@ -162,6 +162,7 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
     assert macos.clock_that_counts_sleep() == time.CLOCK_MONOTONIC
 
 
+@pytest.mark.long
 def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() -> None:
     program = "import tests.conftest, raft_actors.system; print(raft_actors.system.sys.platform)"
     environment = os.environ | {as_macos.VARIABLE: "1"}

@@ -30,6 +30,7 @@ def storage(backend: JournalBackend) -> JournalStorage:
     return JournalStorage(backend)
 
 
+@pytest.mark.long
 class TestOptunasOwnSuite(StorageTestCase):
     pass
 
