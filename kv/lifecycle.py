@@ -31,8 +31,8 @@ from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
 from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report, unreached_leader
 from raft_actors.cluster.deadline import start_limit_s, total_limit_s
-from raft_actors.cluster.options import DYNAMIC_SETTINGS, RECOVER_AFTER, REPLACE_AFTER, GroupOptions
-from raft_actors.config import ARCHIVE_SETTINGS
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
+from raft_actors.config import ARCHIVE_SETTINGS, RECOVER_AFTER, REPLACE_AFTER
 from raft_actors.errors import OperationError
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client

@@ -36,6 +36,14 @@ RETAIN_S_MAX = 366 * RETAIN_S
 RETAIN_BYTES_MAX = 10 * 1024 * MIB
 UPLOAD_EVERY = number("a number of seconds above 0", lambda s: 0 < s < math.inf)
 RETAIN = number(f"a number of seconds from 0 to a year ({RETAIN_S_MAX:.0f})", lambda s: 0 <= s <= RETAIN_S_MAX)
+MEMBERS_MAX = 15
+"""More voters would slow every write and protect against no realistic failure."""
+REPLACE_AFTER = number(
+    "at least 5 seconds, or the store would replace members that are only restarting", lambda s: s >= 5
+)
+RECOVER_AFTER = number(
+    "at least 5 seconds, or the store would give up writes although its nodes are only restarting", lambda s: s >= 5
+)
 RECORD_BYTES_MAX = 2048 * MIB
 UNNAMED_STARTS = ""
 """A placeholder for a start id. A data directory lists the starts that ran on it in its file STARTS

@@ -33,7 +33,7 @@ LISTS: Final = (
 
 _PART: Final = "|".join(map(re.escape, PARTS.values()))
 _EXPORT: Final = re.compile(rf"^    from (?:{_PART})\S* import (\w+) as \1$", re.MULTILINE)
-_PLUGIN: Final = re.compile(rf'^    "(?:{_PART})\S*",\n', re.MULTILINE)
+_PLUGIN: Final = re.compile(rf'^    "(?:{_PART})\S*": Section\(\n(?: {{8}}.*\n)*    \),\n', re.MULTILINE)
 _OLD_NAMES: Final = re.compile(r"^_MOVED = \{$.*?^\}$", re.MULTILINE | re.DOTALL)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Final, Self, overload
+from typing import Any, Final, overload
 
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.applier import Applier, UnknownStateFormat, read_version
@@ -53,12 +53,12 @@ from raft_actors.errors import (
     UnknownStore,
 )
 from raft_actors.kv import stand_ins
+from raft_actors.kv.admin.saved_names import ExpiringKey, QueueName, SettingsName
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.discovery import connect
 from raft_actors.kv.lifecycle import A_STORE, LOG, runs_own_class, store_options, warn_of_other_quota
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
-from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of
 from raft_actors.kv.protocol.values import encode
 from raft_actors.kv.server.key_records import to_rope
@@ -592,41 +592,6 @@ class _Unread(KVMachine):
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
         self.chunks = chunks
-
-
-class QueueName(str):
-    """The name of a queue. `SavedStore.items` yields it in place of a key for each item of that queue."""
-
-    details: ItemDetails
-
-    def __new__(cls, name: str, details: ItemDetails = ItemDetails()) -> Self:  # noqa: B008 - it is immutable
-        self = super().__new__(cls, name)
-        self.details = details
-        return self
-
-
-class ExpiringKey(str):
-    """A key with a time to live."""
-
-    ttl_s: float
-    """The remaining time to live, in seconds."""
-
-    def __new__(cls, key: str, ttl_s: float) -> Self:
-        self = super().__new__(cls, key)
-        self.ttl_s = ttl_s
-        return self
-
-
-class SettingsName(str):
-    """The name of a queue, semaphore, barrier or rate limiter. `SavedStore.items` yields it instead of a key, with a
-    dict of settings as the value."""
-
-    kind: NameKind
-
-    def __new__(cls, name: str, kind: NameKind) -> Self:
-        self = super().__new__(cls, name)
-        self.kind = kind
-        return self
 
 
 class SavedStore:

@@ -10,13 +10,15 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raft_actors import kv
-from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
+
+if TYPE_CHECKING:
+    from raft_actors.cluster.caller.status import MemberStatus
 
 POINT_COLUMNS: Final = ("name", "owner", "index", "written", "size_bytes", "is_damaged")
 OWNER_COLUMNS: Final = ("number", "acquired", "last_heartbeat", "ended", "about")

@@ -12,35 +12,38 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raft_actors import kv
 from raft_actors.archive.transfers import uploaded
 from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.cluster.caller.backup import Backup
 from raft_actors.command_line import FOLDER
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
-from raft_actors.kv.admin.backup import SavedStore, open_backup
 from raft_actors.kv.cli.input_files import dump_lines
 from raft_actors.kv.cli.options import (
     Commands,
     Common,
-    archive_arguments,
-    archive_options,
     command_options,
     say,
-    start_arguments,
-    start_options,
     stdin,
     storage_option,
-    unsafe_data_dir_option,
 )
 from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.kv.cli.render import rows_text
+from raft_actors.kv.cli.start_options import (
+    archive_arguments,
+    archive_options,
+    start_arguments,
+    start_options,
+    unsafe_data_dir_option,
+)
 from raft_actors.system import sync
+
+if TYPE_CHECKING:
+    from raft_actors.cluster.caller.backup import Backup
 
 HOLDING_COLUMNS: Final = ("member", "node", "last_index", "last_term", "snapshot_index", "commit_index")
 BACKUP_COLUMNS: Final = ("file", "member", "index", "term", "state_bytes")
@@ -157,6 +160,8 @@ def dump(common: Common, file: str, force: bool, backup: str | None, storage_opt
 
 def _dump(common: Common, file: str, force: bool, backup: str | None, storage_options: dict[str, str] | None) -> None:
     """Dumps `backup`, or else a new backup of the running store, to stdout or a local file that appears only whole."""
+    from raft_actors.kv.admin.backup import SavedStore, open_backup
+
     if file != "-" and not force and os.path.lexists(file):
         raise click.ClickException(f"{file} exists: give another name, or --force to overwrite it.")
     with _scratch_directory(file) as folder:

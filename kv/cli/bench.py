@@ -21,9 +21,8 @@ from click.core import ParameterSource
 from raft_actors import kv
 from raft_actors.analysis.stats.ranks import quantile
 from raft_actors.checks import number
-from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.command_line import FOLDER, LocalPath, Number
-from raft_actors.config import RaftConfig
+from raft_actors.config import MEMBERS_MAX, RaftConfig
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Experiment, LeaderKills, Setup, Sweep
 from raft_actors.kv.cli.bench_load import (
@@ -36,8 +35,6 @@ from raft_actors.kv.cli.bench_load import (
     play,
     recorded,
 )
-from raft_actors.kv.cli.bench_ray import run_on_ray
-from raft_actors.kv.cli.bench_seeds import run_seeds
 from raft_actors.kv.cli.options import Common, command_options, say
 
 RATE_MAX: Final = 100_000
@@ -282,6 +279,9 @@ def bench(
         seed=seed,
         command=_command_line(context),
     )
+    from raft_actors.kv.cli.bench_ray import run_on_ray
+    from raft_actors.kv.cli.bench_seeds import run_seeds
+
     context.exit(run_seeds(common, setup, experiment, seeds) if simulate else run_on_ray(common, setup, experiment))
 
 

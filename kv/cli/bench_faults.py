@@ -239,8 +239,8 @@ class LeaderKills:
 
     def results(self, run: analysis.Run) -> Results:
         # These modules need pandas, without which the command line must still load.
-        from raft_actors.analysis.stats.disturbances import BEHIND  # noqa: PLC0415
-        from raft_actors.analysis.stats.outages import distributions  # noqa: PLC0415
+        from raft_actors.analysis.stats.disturbances import BEHIND
+        from raft_actors.analysis.stats.outages import distributions
 
         costs, steps = analysis.unavailability(run), analysis.summary(run, "fault")
         warnings = wording.warning_lines(costs.assign(kill=range(1, len(costs) + 1))[["kill", "warning", "evidence"]])

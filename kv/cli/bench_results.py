@@ -21,7 +21,7 @@ from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
 from raft_actors.kv.cli import demo_steps
 from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded
-from raft_actors.kv.cli.demo import VERDICTS
+from raft_actors.kv.cli.demo_run import VERDICTS
 from raft_actors.kv.cli.options import Common, say
 
 REPORT: Final = "report.html"
@@ -102,8 +102,8 @@ def show_seeds(
 ) -> int:
     """Like `show_results`, for the median and the range of several seeds. The worst seed decides the exit code, which
     is 1 if there are fewer seeds than `planned`."""
-    from raft_actors.analysis.plots.seeds_report import write_seeds_report  # noqa: PLC0415
-    from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges  # noqa: PLC0415
+    from raft_actors.analysis.plots.seeds_report import write_seeds_report
+    from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
 
     table = table_of_seeds([each.table for each in seeds])
     _show_table(common, table, wording.table(with_ranges(table)))
@@ -138,7 +138,7 @@ def _verdict_of_seeds(seeds: Sequence[SeedResults], worst: SeedResults) -> str:
 
 
 def _plot_seeds(experiment: Experiment, plotted: dict[int, Any]) -> Any:
-    from raft_actors.analysis.plots.seeds_report import plot_costs  # noqa: PLC0415
+    from raft_actors.analysis.plots.seeds_report import plot_costs
 
     if isinstance(experiment, LeaderKills):
         return plot_costs(plotted)
@@ -147,8 +147,8 @@ def _plot_seeds(experiment: Experiment, plotted: dict[int, Any]) -> Any:
 
 
 def _count_failures(run: analysis.Run) -> tuple[int, int]:
-    from raft_actors.analysis.stats.failures import is_answered  # noqa: PLC0415
-    from raft_actors.analysis.stats.faults import measured_ops  # noqa: PLC0415
+    from raft_actors.analysis.stats.failures import is_answered
+    from raft_actors.analysis.stats.faults import measured_ops
 
     has_failed = ~is_answered(measured_ops(run))
     return int(has_failed.sum()), len(has_failed)

@@ -1,4 +1,4 @@
-"""Building blocks of `raft-kv demo`, which demo.py puts together.
+"""Building blocks of `raft-kv demo`, which demo_run.py puts together.
 
 In order: a temporary Ray cluster and store, test data (word counts of Python's standard library), helpers that watch
 and kill members, and clients that record their calls so that the demo can check for lost writes.

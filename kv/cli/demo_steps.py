@@ -16,13 +16,9 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 
 import click
-import ray
-from ray.exceptions import RayError
 
-from raft_actors.cluster.caller.first_write import overload
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.kv.cli.options import say
-from raft_actors.kv.cli.ray_connection import NoRay
 from raft_actors.process import repeating
 
 STALL_S: Final = 600.0
@@ -42,6 +38,8 @@ def step(doing: str, *, shows_progress: bool = False, command: str = "demo") -> 
     A slow step prints that it is still running, unless the step `shows_progress` itself. The message calls the
     program by the name `command`, because the fault experiments of `raft-kv bench` have such steps too.
     """
+    from ray.exceptions import RayError
+
     began_s = time.monotonic()
 
     def remind() -> None:
@@ -60,6 +58,9 @@ def step(doing: str, *, shows_progress: bool = False, command: str = "demo") -> 
 
 
 def _advice(failure: Exception, command: str) -> str:
+    from raft_actors.cluster.caller.first_write import overload
+    from raft_actors.kv.cli.ray_connection import NoRay
+
     if isinstance(failure, NoRay | ConfigError):  # the message says what to correct
         return f"Correct that, and run the {command} again."
     if isinstance(failure, OSError) and failure.filename is not None:
@@ -74,6 +75,8 @@ def _advice(failure: Exception, command: str) -> str:
 
 def results_of(calls: Sequence[Any]) -> list[Any]:
     """Like `ray.get`. Raises `NotInTime` only if no further call ends within `STALL_S`."""
+    import ray
+
     open_calls = list(calls)
     while open_calls:
         ended, open_calls = ray.wait(open_calls, timeout=STALL_S)

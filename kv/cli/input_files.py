@@ -25,11 +25,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import BinaryIO, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeAlias
 
 from raft_actors._version import __version__
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.admin.backup import ExpiringKey, QueueName, SavedStore, SettingsName
+from raft_actors.kv.admin.saved_names import ExpiringKey, QueueName, SettingsName
 from raft_actors.kv.cli.render import CodeRejected, json_text, read_json, to_json_types
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
 from raft_actors.kv.errors import ValueUnreadable
@@ -38,6 +38,9 @@ from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
 from raft_actors.recording.schema import DURABLE_KEYS
+
+if TYPE_CHECKING:
+    from raft_actors.kv.admin.backup import SavedStore
 
 INPUT_FORMATS: Final = ("csv", "json", "jsonl")
 SUFFIXES: Final = {".csv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}

@@ -1,6 +1,6 @@
 """The `raft-kv` commands for a store's contents: keys and values, locks and queues.
 
-Each command connects to the running store, calls `kv.Client`, and prints the result. main.py registers them.
+Each command connects to the running store, calls `kv.Client`, and prints the result.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import islice
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -30,7 +30,6 @@ from raft_actors.kv.cli.render import (
     to_json_types,
     value_text,
 )
-from raft_actors.kv.client import Client
 from raft_actors.kv.errors import SizeLimitExceeded
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_MAX
 from raft_actors.kv.protocol.leases import BARRIER, CONTENDERS_MAX
@@ -38,8 +37,11 @@ from raft_actors.kv.protocol.queues import QueueItem
 from raft_actors.kv.protocol.requests import KEY_TTL
 from raft_actors.kv.protocol.results import Contender
 from raft_actors.kv.protocol.values import decode_listed
-from raft_actors.kv.recipes.queue import DeadLetter, Queue
 from raft_actors.protocol.client_messages import CONSISTENCIES, Consistency
+
+if TYPE_CHECKING:
+    from raft_actors.kv.client import Client
+    from raft_actors.kv.recipes.queue import DeadLetter, Queue
 
 MISSING: Final = object()
 PRINTED_KEYS_MAX: Final = 200
@@ -573,6 +575,3 @@ def _contender_row(contender: Contender) -> dict[str, Any]:
     else:
         state = "holding" if contender.holds else f"waiting ({contender.before_count} ahead)"
     return {"name": name or None, "state": state, **_holder_row(contender)}
-
-
-COMMANDS: Final = (append, count, delete, delete_prefix, get, put, quota, scan, watch, names, locks, unlock, queue)

@@ -18,14 +18,14 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import islice
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
 from raft_actors.archive.transfers import downloaded
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.admin.backup import QueueName, SettingsName
+from raft_actors.kv.admin.saved_names import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import (
     BLANKS,
     INPUT_FORMATS,
@@ -39,11 +39,13 @@ from raft_actors.kv.cli.input_files import (
 from raft_actors.kv.cli.options import Common, command_options, say, stdin, storage_option
 from raft_actors.kv.cli.plugins import plugins
 from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, CodeRejected, pages_text, row_text, to_json_types
-from raft_actors.kv.client import Client
 from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.recording.schema import DURABLE_KEYS
+
+if TYPE_CHECKING:
+    from raft_actors.kv.client import Client
 
 # -- batches of puts --------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Shared parts of the `raft-kv` commands: the global options, the options of a start, and messages on stderr.
+"""Shared parts of the `raft-kv` commands: the global options, and messages on stderr.
 
 A command that is decorated with `command_options` receives a `Common`, with which it connects and prints its rows.
 """
@@ -6,7 +6,6 @@ A command that is decorated with `command_options` receives a `Common`, with whi
 from __future__ import annotations
 
 import functools
-import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout
@@ -16,19 +15,11 @@ from itertools import takewhile
 from typing import Any, BinaryIO, Final
 
 import click
-import ray
 
 from raft_actors import kv
 from raft_actors.checks import DAY_S, number
-from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.cluster.caller.start_configs import to_configs
-from raft_actors.cluster.options import MEMBERS_MAX
-from raft_actors.command_line import FOLDER, Number
-from raft_actors.config import UPLOAD_EVERY
-from raft_actors.kv.cli.ray_connection import connect_to_ray, disconnect_from_ray
+from raft_actors.command_line import Number
 from raft_actors.kv.cli.render import FORMATS, rows_text
-from raft_actors.network.actors import head_timeout
-from raft_actors.network.names import check_group
 
 TIMEOUT_S: Final = 5.0
 SENTENCE_MAX: Final = 500
@@ -61,6 +52,12 @@ class Common:
         Ray prints warnings to a driver's stdout, where they would mix with the command's data. So stdout is redirected
         to stderr during the block, and the caller prints its data after the block.
         """
+        import ray
+
+        from raft_actors.kv.cli.ray_connection import connect_to_ray, disconnect_from_ray
+        from raft_actors.network.actors import head_timeout
+        from raft_actors.network.names import check_group
+
         check_group(self.name)
         with redirect_stdout(sys.stderr), ExitStack() as stack:
             if not ray.is_initialized():
@@ -82,20 +79,11 @@ class Common:
 
 
 class Commands(click.Group):
-    """A group whose help lists its commands in titled sections, each command with its whole first sentence."""
-
-    def __init__(self, *arguments: Any, sections: Mapping[str, Sequence[str]] | None = None, **options: Any) -> None:
-        """`sections` maps each title to the names of its commands. By default there is one section with all of them."""
-        super().__init__(*arguments, **options)
-        self.sections = sections
+    """A group whose help lists its commands in their own order, each with its whole first sentence."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, self.commands))  # aligns the summaries across all sections
-        for title, names in (self.sections or {"Commands": list(self.commands)}).items():
-            with formatter.section(title):
-                formatter.write_dl(
-                    [(name.ljust(width), self.commands[name].get_short_help_str(SENTENCE_MAX)) for name in names]
-                )
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, each.get_short_help_str(SENTENCE_MAX)) for name, each in self.commands.items()])
 
 
 def say(sentence: str) -> None:
@@ -180,14 +168,14 @@ def _options(expose_value: bool) -> tuple[Callable[[Any], Any], ...]:
     )
 
 
-def _with_options(options: Sequence[Callable[[Any], Any]], function: Callable[..., Any]) -> Callable[..., Any]:
+def with_options(options: Sequence[Callable[[Any], Any]], function: Callable[..., Any]) -> Callable[..., Any]:
     """Applies the options to the function, like decorators written in this order."""
     return functools.reduce(lambda made, option: option(made), reversed(options), function)
 
 
 def root_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Adds the common options to the root group, where they appear in the context's parameters."""
-    return _with_options(_options(expose_value=True), function)
+    return with_options(_options(expose_value=True), function)
 
 
 def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -198,7 +186,7 @@ def command_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def invoked(context: click.Context, /, *arguments: Any, **options: Any) -> Any:
         return function(Common(**context.ensure_object(dict)), *arguments, **options)
 
-    return _with_options(_options(expose_value=False), invoked)
+    return with_options(_options(expose_value=False), invoked)
 
 
 def _storage_options(
@@ -220,115 +208,3 @@ storage_option = click.option(
     help="Setting for access to the bucket: endpoint=URL or region=NAME. Repeat the option to give both. Credentials "
     "are not accepted here; they come from the environment.",
 )
-
-
-# -- the options of commands that start a store -----------------------------------------------------------------------
-
-
-unsafe_data_dir_option = click.option(
-    "--allow-unsafe-data-dir",
-    is_flag=True,
-    help="Allow a --data-dir on tmpfs, on a network file system or below another user's folder, and a --data-dir or "
-    "--storage-path in Ray's session folder. Such a directory can lose acknowledged writes.",
-)
-
-
-def start_options(members_default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Returns a decorator that adds the start options. The command receives them by name, for `start_arguments`."""
-    options = (
-        click.option(
-            "--members",
-            type=click.IntRange(1, MEMBERS_MAX),
-            help="Number of members (replicas) of the store. Use an odd number: 3 members tolerate the loss of 1, "
-            f"and 5 of 2. [default: {members_default}]",
-        ),
-        click.option(
-            "--data-dir",
-            type=FOLDER,
-            metavar="DIR",
-            help="Directory on each node's local disk in which the members store their data. [default: "
-            "$RAFT_ACTORS_HOME or ~/.raft_actors]",
-        ),
-        click.option(
-            "--placement",
-            multiple=True,
-            metavar="LABEL=VALUE[,...]",
-            callback=_selector,
-            help="Run a member on a Ray node that has these labels, such as zone=a. Give the option once for each "
-            "member, in the order of their ids. [default: spread the members across the machines]",
-        ),
-        archive_options,
-        click.option(
-            "--record-dir",
-            type=FOLDER,
-            metavar="DIR",
-            help="Record the store's operations and events in this directory, for later analysis with "
-            "`raft-analysis`. [default: do not record]",
-        ),
-        click.option(
-            "--record-values",
-            is_flag=True,
-            help="Let the run in --record-dir reveal values, so that `raft-analysis check` verifies the bytes of "
-            "appends, and not only their sizes. Use it for test data. [default: record a keyed hash of each value]",
-        ),
-        unsafe_data_dir_option,
-    )
-    return functools.partial(_with_options, options)
-
-
-def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the options for the store's archive. The command receives them by name, for `archive_arguments`."""
-    options = (
-        click.option(
-            "--storage-path",
-            metavar="URI",
-            help="Continuously upload the store's data to an archive at this location, so that the store can be "
-            "restored after the cluster is lost. Give an s3://, gs:// or az:// URI, or a directory that all "
-            "nodes share. [default: no archive]",
-        ),
-        storage_option,
-        click.option(
-            "--upload-every",
-            "upload_every_s",
-            type=Number(UPLOAD_EVERY),
-            metavar="SECONDS",
-            help="Seconds between uploads of new writes to the archive at --storage-path. Writes since the last upload "
-            "are lost if the cluster is lost. [default: the archive's previous setting; 5 for a new archive]",
-        ),
-        click.option(
-            "--take-over",
-            is_flag=True,
-            help="Acquire ownership of the archive at --storage-path even if another running store owns it. That "
-            "store stops serving requests.",
-        ),
-    )
-    return _with_options(options, function)
-
-
-def archive_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the archive's arguments for `kv.admin.recover`."""
-    return to_configs(
-        **{name: given[name] for name in ("storage_path", "storage_options", "upload_every_s", "take_over")}
-    )
-
-
-def start_arguments(common: Common, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments for `kv.start` and `kv.admin.restore_snapshot`."""
-    record_dir = given["record_dir"]
-    return {
-        **to_configs(**{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"}),
-        "record_dir": os.path.abspath(record_dir) if record_dir else None,
-        "config": kv.Config(allow_unsafe_data_dir=True) if given["allow_unsafe_data_dir"] else None,
-        "start_timeout_s": common.timeout or USE_DEFAULT,
-    }
-
-
-def _selector(context: click.Context, parameter: click.Parameter, values: Sequence[str]) -> list[dict[str, str]] | None:
-    """Parses each LABEL=VALUE[,...] into the label selector of one member, for `kv.start(placement=...)`."""
-    selectors = []
-    for value in values:
-        pairs = [part.partition("=") for part in value.split(",")]
-        if not all(label and equals and wanted for label, equals, wanted in pairs):
-            raise click.BadParameter(f"{value!r} is not LABEL=VALUE[,LABEL=VALUE...]", context, parameter)
-        selectors.append({label: wanted for label, _, wanted in pairs})
-    return selectors or None

@@ -1,26 +1,40 @@
 """The list of the parts that are built on the store and add to `raft-kv`, and what such a part can add.
 
-A plugin is imported only when it is needed. So `raft-kv status` loads none, and `raft-kv actors`, `--help`, `doctor`,
-`demo` and the `load` of a dump load them all.
+A plugin is imported only when it is needed. So `raft-kv status` and `--help` load none, and `doctor`, `demo --all` and
+the `load` of a dump load them all.
 """
 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-import click
+if TYPE_CHECKING:
+    from raft_actors.kv.cli.input_files import InputItem
+    from raft_actors.kv.client import Client
 
-from raft_actors.kv.cli.input_files import InputItem
-from raft_actors.kv.client import Client
 
-MODULES: Final[Sequence[str]] = [
-    "raft_actors.kv.durable_actors.cli.plugin",
-]
-"""Each of these modules defines `PLUGIN`."""
+class Section(NamedTuple):
+    """A plugin's commands in `raft-kv --help`."""
 
-T = TypeVar("T")
+    title: str
+    summaries: Mapping[str, str]
+    """The first line of each command's docstring, by the command's name."""
+
+
+PACKAGES: Final[Mapping[str, Section]] = {
+    "raft_actors.kv.durable_actors.cli": Section(
+        "Durable actors",
+        {
+            "actors": "List the durable actors.",
+            "actor": "Show or delete the stored state of a durable actor or entity.",
+            "messages": "List, repeat or remove the messages of kv.send.",
+            "copy-actor": "Copy the stored state of a durable actor to another key, or from another store.",
+        },
+    ),
+}
+"""In each of these packages, commands.py defines the commands, and plugin.py defines `PLUGIN`."""
 
 
 class DemoOutcome(Protocol):
@@ -31,9 +45,6 @@ class DemoOutcome(Protocol):
 
 
 class Plugin(NamedTuple):
-    section: str
-    """The title of the commands in `raft-kv --help`."""
-    commands: Sequence[click.Command]
     examine: Callable[[str, bool, float], tuple[list[str], list[str]]]
     """For `raft-kv doctor`: takes the store's name, whether its keys can be read, and a timeout in seconds. Returns the
     problems and the risks."""
@@ -46,27 +57,4 @@ class Plugin(NamedTuple):
 
 
 def plugins() -> list[Plugin]:
-    return [importlib.import_module(name).PLUGIN for name in MODULES]
-
-
-class _Collected(Mapping[str, T]):
-    """The items that `items_of` returns for all plugins. Imports the plugins only when it is read."""
-
-    def __init__(self, items_of: Callable[[Plugin], Mapping[str, T]]) -> None:
-        self._items_of = items_of
-
-    def _items(self) -> dict[str, T]:
-        return {name: item for plugin in plugins() for name, item in self._items_of(plugin).items()}
-
-    def __getitem__(self, name: str) -> T:
-        return self._items()[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._items())
-
-    def __len__(self) -> int:
-        return len(self._items())
-
-
-COMMANDS: Final = _Collected(lambda plugin: {str(command.name): command for command in plugin.commands})
-SECTIONS: Final = _Collected(lambda plugin: {plugin.section: [str(command.name) for command in plugin.commands]})
+    return [importlib.import_module(f"{package}.plugin").PLUGIN for package in PACKAGES]

@@ -75,25 +75,11 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
 
 
 def disconnect_from_ray() -> None:
-    """Disconnects from the cluster, unless the head does not respond. `exiting_promptly` then ends the process."""
+    """Disconnects from the cluster, unless the head does not respond. main.py then ends the process."""
     with suppress(HeadUnreachable):
         with head_timeout(silence_s=SILENCE_S_MIN):
             actor_names()  # only a test of whether the head responds
         ray.shutdown()
-
-
-@contextmanager
-def exiting_promptly() -> Iterator[None]:
-    """Wraps the program. If it exits while still connected, skips Ray's exit handler, which would wait for the head."""
-    try:
-        yield
-    except SystemExit as end:
-        if not ray.is_initialized():
-            raise
-        for stream in filter(None, (sys.stdout, sys.stderr)):
-            with suppress(OSError):
-                stream.flush()
-        os._exit(end.code if isinstance(end.code, int) else 1)
 
 
 def create_token_quietly() -> None:

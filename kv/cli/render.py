@@ -20,8 +20,6 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final
 
-import yaml  # type: ignore[import-untyped]
-
 from raft_actors.analysis.terminal import printable
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 
@@ -211,6 +209,8 @@ def plain(value: Any) -> Any:
 
 
 def document_text(document: Any, output: str) -> str:
+    import yaml  # type: ignore[import-untyped]
+
     if output == "yaml":
         text: str = yaml.safe_dump(plain(document), sort_keys=False, allow_unicode=True)
         return text.removesuffix("\n").removesuffix("\n...")

@@ -15,20 +15,20 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from itertools import product
-from typing import IO, Any, Final, NamedTuple, Self
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import click
 
 from raft_actors.checks import number
-from raft_actors.cluster.actors import MemberAnswers
-from raft_actors.cluster.caller.lifecycle import member_rows
-from raft_actors.cluster.caller.status import status_of, with_missing_members
 from raft_actors.command_line import Number
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.options import Common, command_options
 from raft_actors.kv.cli.render import cell, json_text
 from raft_actors.process import BOUNDS_S
+
+if TYPE_CHECKING:
+    from raft_actors.cluster.actors import MemberAnswers
 
 try:
     from rich.console import Console, Group
@@ -58,11 +58,16 @@ class Sample(NamedTuple):
     @classmethod
     def at(cls, group: str) -> Self:
         """Polls all members now. Raises `UnknownStore`."""
+        from raft_actors.cluster.caller.lifecycle import member_rows
+
         return cls(time.monotonic(), with_absent_voters(member_rows(group)))
 
 
 def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
     """Adds a row for each voter that has no actor. Otherwise two running members of three would be shown as 2/2."""
+    from raft_actors.cluster.actors import MemberAnswers
+    from raft_actors.cluster.caller.status import status_of, with_missing_members
+
     present = {int(row.member_id): row for row in rows}
     ids = (MemberId(status.id) for status in with_missing_members(list(map(status_of, rows)), {}))
     return [present.get(member_id) or MemberAnswers(member_id=member_id, peer=None, server=None) for member_id in ids]

@@ -25,16 +25,23 @@ import ray
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.application.versions import versions_of
-from raft_actors.checks import Check, number
+from raft_actors.checks import Check
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
-from raft_actors.config import ARCHIVE_SETTINGS, RECORD_BYTES_MAX, ArchiveOptions, RaftConfig, check_record_bytes_max
+from raft_actors.config import (
+    ARCHIVE_SETTINGS,
+    MEMBERS_MAX,
+    RECORD_BYTES_MAX,
+    RECOVER_AFTER,
+    REPLACE_AFTER,
+    ArchiveOptions,
+    RaftConfig,
+    check_record_bytes_max,
+)
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import is_file_storage
 
-MEMBERS_MAX: Final = 15
-"""More voters would slow every write and protect against no realistic failure."""
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a,b)`."""
 NEWEST: Final = "newest"
@@ -124,14 +131,6 @@ def _check_runtime_env(name: str, runtime_env: dict[str, Any]) -> None:
             f"{name}=... is invalid, and Ray does not take it ({rejection}): correct it as described in "
             "Ray's documentation of runtime environments"
         ) from rejection
-
-
-REPLACE_AFTER: Final = number(
-    "at least 5 seconds, or the store would replace members that are only restarting", lambda s: s >= 5
-)
-RECOVER_AFTER: Final = number(
-    "at least 5 seconds, or the store would give up writes although its nodes are only restarting", lambda s: s >= 5
-)
 
 
 # -- the declarations -------------------------------------------------------------------------------------------------

@@ -15,13 +15,8 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
-from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
-from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S, describe_actors, listed_actors
-from raft_actors.kv.durable_actors.cli.findings import current_warnings, other_release_problems
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
-from raft_actors.kv.durable_actors.entities.caller.handles import route_to
 from raft_actors.kv.durable_actors.layout import ENTITIES
-from raft_actors.network.actors import head_timeout
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
@@ -45,6 +40,8 @@ def actors(common: Common, prefix: str) -> None:
     A collection of entities is one row, which also counts its live and sleeping entities, and its overdue and failing
     messages. The PREFIX .entities/NAME/ lists its entities one by one, each as active or sleeping.
     """
+    from raft_actors.kv.durable_actors.cli.findings import other_release_problems
+
     with common.store() as store:
         states = kv.list_durable(store, prefix)
         rows = _rows(store, states, _plan_of(store, prefix), common.format)
@@ -65,6 +62,10 @@ def _rows(
 ) -> list[dict[str, Any]]:
     """`plan`: that of the states' collection, if they are entities. Only a host knows which of its entities are active,
     because the store hears nothing of a deactivation."""
+    from raft_actors.kv.durable_actors.admin.listing import HEAD_SILENCE_S
+    from raft_actors.kv.durable_actors.entities.caller.handles import route_to
+    from raft_actors.network.actors import head_timeout
+
     rows = [_row(state, output) for state in states]
     if plan is not None and rows:
         name = states[0].key.split("/")[1]
@@ -115,6 +116,8 @@ def actor(
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
+    from raft_actors.kv.durable_actors.admin.inspection import is_collection
+
     if entity_id is not None:
         key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
     if is_collection(key) and (deletes or shows_values):
@@ -139,6 +142,10 @@ def actor(
 
 def _description(store: kv.Client, key: str, output: str) -> str:
     """Renders the actor's summary, attributes and warnings. Raises `NotFound` if there is no such actor."""
+    from raft_actors.kv.durable_actors.admin.inspection import is_collection, read_with_sizes
+    from raft_actors.kv.durable_actors.admin.listing import describe_actors, listed_actors
+    from raft_actors.kv.durable_actors.cli.findings import current_warnings
+
     # A listing is by prefix, so its first row may have a longer key.
     if is_collection(key):
         if not (states := kv.list_durable(store, key := key.removesuffix("/"))) or states[0].key != key:
@@ -261,6 +268,3 @@ def copy_actor(common: Common, source: str, target: str, from_store: str | None)
     with common.store() as store, replace(common, name=from_store or common.name).store() as origin:
         kv.admin.copy_durable(store, source, target, from_store=origin)
     say(f"Copied the state of durable actor {source!r} to {target!r}.")
-
-
-COMMANDS: Final = (actors, actor, messages, copy_actor)

@@ -1,7 +1,7 @@
 """A step of the demo: a durable actor is killed in the middle of its calls, and each call takes effect exactly once.
 
-kv/cli/demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store is
-recording, so the demo's report shows the calls and the crash.
+kv/cli/demo_run.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store
+is recording, so the demo's report shows the calls and the crash.
 """
 
 from __future__ import annotations

@@ -47,8 +47,8 @@ from raft_actors.cluster.caller.status import (
     group_status,
 )
 from raft_actors.cluster.deadline import total_limit_s
-from raft_actors.cluster.options import RECOVER_AFTER, REPLACE_AFTER, Began
-from raft_actors.config import RaftConfig
+from raft_actors.cluster.options import Began
+from raft_actors.config import RECOVER_AFTER, REPLACE_AFTER, RaftConfig
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.network.actors import (
     connection,

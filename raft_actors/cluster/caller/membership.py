@@ -35,8 +35,8 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey
-from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.cluster.placement import names
+from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Member

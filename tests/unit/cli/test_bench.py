@@ -21,7 +21,7 @@ from click.testing import CliRunner
 from raft_actors import analysis, kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.errors import RunError
-from raft_actors.kv.cli import bench, bench_faults, bench_load, bench_ray, bench_results, demo_steps
+from raft_actors.kv.cli import bench_faults, bench_load, bench_ray, bench_results, demo_steps
 from raft_actors.kv.cli.bench import _rows
 from raft_actors.kv.cli.bench_faults import LeaderKills, Recorded, Sweep
 from raft_actors.kv.cli.bench_load import Measured, PlannedCall, play, recorded, send_when_due
@@ -303,7 +303,7 @@ def test_an_option_that_would_do_nothing_is_rejected(words: str, said: str) -> N
 def test_the_recorded_command_repeats_the_experiment_and_names_no_place(
     words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bench, "run_on_ray", run_experiment := Mock(return_value=0))
+    monkeypatch.setattr(bench_ray, "run_on_ray", run_experiment := Mock(return_value=0))
     experiment = "--workload put --rate 10,20.5 --drop 0,0.1 --raft standby_delay_ms=0"
     result = CliRunner().invoke(cli, words.format(f"{experiment} --address head:1 --record-dir mine").split())
     assert result.exit_code == 0, result.output
@@ -311,7 +311,7 @@ def test_the_recorded_command_repeats_the_experiment_and_names_no_place(
 
 
 def test_a_sweep_outwaits_the_lost_calls_of_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "run_on_ray", run_experiment := Mock(return_value=0))
+    monkeypatch.setattr(bench_ray, "run_on_ray", run_experiment := Mock(return_value=0))
     assert CliRunner().invoke(cli, ["bench", "--drop", "0.1,0"]).exit_code == 0
     _, setup, sweep = run_experiment.call_args.args
     assert (setup.workload, setup.address, sweep) == ("ycsb-a", None, Sweep([50], [], [0.1, 0], 20))

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raft_actors.errors import NoQuorum, OperationError, Timeout
-from raft_actors.kv.admin.backup import QueueName
+from raft_actors.kv.admin.saved_names import QueueName
 from raft_actors.kv.cli.input_files import FileLayout, InputFile, InputItem
 from raft_actors.kv.cli.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, LoadStopped, put_all
 from raft_actors.kv.errors import BATCH_TOO_LARGE, KEY_TOO_LARGE, QUEUE_FULL

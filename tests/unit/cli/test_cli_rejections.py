@@ -6,6 +6,7 @@ import re
 import socket
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -18,7 +19,9 @@ from click.testing import CliRunner, Result
 from raft_actors import kv
 from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv.cli import plugins, top
-from raft_actors.kv.cli.main import cli, losses
+from raft_actors.kv.cli.command_list import SECTIONS
+from raft_actors.kv.cli.main import cli
+from raft_actors.kv.cli.members import losses
 from raft_actors.kv.cli.options import Common, command_options
 from tests.support.repository.sources import ROOT
 
@@ -43,7 +46,8 @@ COMMANDS = {
     "member",
     "move-leader",
 }
-COMMANDS |= {"recover", "snapshot", "start", "status", "top", "watch", "locks", "unlock", "queue", *plugins.COMMANDS}
+COMMANDS |= {"recover", "snapshot", "start", "status", "top", "watch", "locks", "unlock", "queue"}
+COMMANDS |= {name for section in plugins.PACKAGES.values() for name in section.summaries}
 
 
 def invoke(*words: str, stdin: str | None = None) -> Result:
@@ -152,9 +156,30 @@ class TestHelp:
             assert prose.strip().endswith("."), f"{words}: say what it does, in sentences"
 
     def test_every_command_is_in_exactly_one_titled_section(self) -> None:
-        assert sorted(name for names in cli.sections.values() for name in names) == sorted(cli.commands)
+        assert sorted(name for rows in SECTIONS.values() for name, _, _ in rows) == sorted(cli.commands)
         shown = invoke("--help").stdout
-        assert all(f"\n{title}:\n  {names[0]} " in shown for title, names in cli.sections.items())
+        assert all(f"\n{title}:\n  {rows[0][0]} " in shown for title, rows in SECTIONS.items())
+
+    @pytest.mark.long
+    def test_help_and_usage_errors_import_neither_ray_nor_an_extra(self) -> None:
+        """The list of commands does not import durable actors either."""
+        calls = [([*words, "--help"], 0) for words, _ in commands_of(cli)]
+        calls += [(words.split(), 2) for words in ("stat", "get", "start --members=0", "load -", "bench --seeds=2")]
+        program = f"""
+            import runpy, sys
+            sys.modules.update(dict.fromkeys(["ray", "rich", "pandas", "pyarrow", "matplotlib"]))  # their import fails
+            for words, exit_code in {calls}:
+                sys.argv[1:] = words
+                try:
+                    runpy.run_module("raft_actors.kv")
+                except SystemExit as end:
+                    assert end.code == exit_code, words
+                assert words != ["--help"] or "raft_actors.kv.durable_actors" not in sys.modules
+        """
+        command = [sys.executable, "-c", textwrap.dedent(program)]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+        assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
+        assert done.stdout.startswith("Usage: raft-kv [OPTIONS] COMMAND")
 
     @pytest.mark.parametrize("program", [cli, raft_analysis], ids=["raft-kv", "raft-analysis"])
     def test_every_summary_begins_with_a_verb_and_is_listed_in_full(self, program: click.Group) -> None:
@@ -192,7 +217,9 @@ class TestOptions:
         lacking = [each.name for each in commands if common - {word for option in each.params for word in option.opts}]
         assert lacking == ["demo"]
 
-    def test_common_options_stand_before_or_after_the_command_and_after_wins(self) -> None:
+    def test_common_options_stand_before_or_after_the_command_and_after_wins(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         seen: list[Common] = []
 
         @click.command()
@@ -200,12 +227,9 @@ class TestOptions:
         def look(common: Common) -> None:
             seen.append(common)
 
-        cli.add_command(look)
-        try:
-            for words in (["look"], ["--name", "a", "--timeout", "3", "look", "--name", "b", "--format", "json"]):
-                assert invoke(*words).exit_code == 0
-        finally:
-            del cli.commands["look"]
+        monkeypatch.setattr(cli, "commands", {"look": look})
+        for words in (["look"], ["--name", "a", "--timeout", "3", "look", "--name", "b", "--format", "json"]):
+            assert invoke(*words).exit_code == 0
         assert seen == [Common(), Common(name="b", timeout=3.0, format="json")]
         assert [common.timeout_s for common in seen] == [5.0, 3.0]
 
@@ -269,25 +293,12 @@ class TestWithoutExtras:
         return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
     @pytest.mark.long
-    def test_the_command_line_works_without_rich_and_pandas(self) -> None:
-        done = self.run("raft_actors.kv.cli.main", "--help", without="rich pandas pyarrow matplotlib")
-        assert (done.returncode, done.stderr) == (0, "")
-        assert "restart-member" in done.stdout
+    def test_the_demo_and_the_benchmark_load_without_rich_and_pandas(self) -> None:
+        done = self.run("raft_actors.kv.cli.main", "bench", "--drop=0", without="rich pandas pyarrow matplotlib")
+        assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
 
     @pytest.mark.long
     def test_the_analysis_without_pandas_says_in_one_sentence_what_to_install(self) -> None:
         done = self.run("raft_actors.analysis.__main__", "summary", str(ROOT), without="pandas")
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
-
-    @pytest.mark.long
-    def test_python_m_kv_is_the_same_command(self) -> None:
-        done = subprocess.run(
-            [sys.executable, "-m", "raft_actors.kv", "--help"],
-            cwd=ROOT,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        assert done.stdout.startswith("Usage: raft-kv [OPTIONS] COMMAND")

@@ -15,8 +15,8 @@ import pytest
 from raft_actors.analysis.checker.history import UNSEEN, Found, Op, Outcome, Written
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.cli.demo import show_verdict
 from raft_actors.kv.cli.demo_jobs import JOB_COUNT, JobsOutcome
+from raft_actors.kv.cli.demo_run import show_verdict
 from raft_actors.kv.cli.demo_setup import DemoClient, faults_of, load
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Limits

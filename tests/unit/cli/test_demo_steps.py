@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from ray.exceptions import GetTimeoutError
 
 from raft_actors import kv
-from raft_actors.kv.cli import demo, demo_jobs, demo_steps
+from raft_actors.kv.cli import demo_jobs, demo_run, demo_steps
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime, results_of, step
 from raft_actors.kv.cli.main import cli
 
@@ -42,8 +42,8 @@ def test_a_failure_names_its_step_its_cause_and_what_to_do(
 
 
 def test_a_failing_clean_up_does_not_hide_the_failed_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo, "ray_running", mock.MagicMock())
-    monkeypatch.setattr(demo, "library_words", lambda _: {})
+    monkeypatch.setattr(demo_run, "ray_running", mock.MagicMock())
+    monkeypatch.setattr(demo_run, "library_words", lambda _: {})
     monkeypatch.setattr(kv, "start", mock.Mock(side_effect=GetTimeoutError("the first failure")))
     monkeypatch.setattr(kv, "shutdown", mock.Mock(side_effect=GetTimeoutError("the second failure")))
     monkeypatch.setenv("TMPDIR", str(tmp_path))

@@ -15,7 +15,8 @@ from raft_actors import __version__, kv
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.admin.backup import QueueName, SavedStore, SettingsName
+from raft_actors.kv.admin.backup import SavedStore
+from raft_actors.kv.admin.saved_names import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
 from raft_actors.kv.cli.load import LoadStopped, put_all
 from raft_actors.kv.cli.main import cli

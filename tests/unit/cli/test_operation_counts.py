@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.analysis.checker.history import Call, Op, Outcome
-from raft_actors.kv.cli.demo import operations
+from raft_actors.kv.cli.demo_run import operations
 
 pytestmark = pytest.mark.quick
 

@@ -75,7 +75,7 @@ def test_a_restarted_process_has_no_rates_yet() -> None:
 
 def test_a_voter_without_actors_is_counted_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [answers(member, RequestTimes(), voters=[0, 1, 2]) for member in (0, 2)]
-    monkeypatch.setattr("raft_actors.kv.cli.top.member_rows", lambda _: rows)
+    monkeypatch.setattr("raft_actors.cluster.caller.lifecycle.member_rows", lambda _: rows)
     now = Sample.at("prod")
     before = Sample(now.at_s - 1, now.rows)
     assert headline(before, now)["running"] == "2/3"

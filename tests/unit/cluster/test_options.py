@@ -25,7 +25,7 @@ from raft_actors.cluster.options import DYNAMIC_SETTINGS, ONE_START, PARAMETERS,
 from raft_actors.cluster.repetition import ORIGIN_BYTES_MAX, requested_origin
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.errors import ConfigError
-from raft_actors.kv.cli.main import start as start_command
+from raft_actors.kv.cli.stores import start as start_command
 from raft_actors.kv.lifecycle import A_STORE, store_options
 
 OWN_PARAMETERS = {
