@@ -67,8 +67,11 @@ class Subscription(Closing):
         self._calls = waiter.calls
         self._until_s = until_s
         self._silence_s = silence_s
-        self._mailbox: Mailbox[Item] = waiter.mailbox()
-        self.inbox: Final = WatchInbox(hub_of(self._calls.shared.get()), prefix, self._mailbox.put, since, is_one_key)
+        self._answer_by_s = math.inf
+        """When `try_call` gives up: `silence_s` after the first of its requests that have had no answer."""
+        self._mailbox: Mailbox[Item]
+        """Created by `begin`, because it belongs to the reader's event loop, which may not run yet."""
+        self.inbox: Final = WatchInbox(hub_of(self._calls.shared.get()), prefix, lambda _: None, since, is_one_key)
         self._has_joined = False
         self._has_lost_client = False
         """Whether the subscription was closed because its client or store has ended, rather than by its user."""
@@ -81,11 +84,14 @@ class Subscription(Closing):
         self._finalizer()
 
     def begin(self) -> None:
-        """Joins the hub, unless it has joined before."""
+        """Begins a wait of the reader. Joins the hub, unless it has joined before."""
         if self.is_stopped and not self._has_joined:
             raise InvalidArgument("this watch was closed and cannot be used again: start a new one with store.watch")
         self._require_open()
+        self._answer_by_s = math.inf  # an earlier wait may have been interrupted long ago
         if not self._has_joined:
+            self._mailbox = self._waiter.mailbox()
+            self.inbox.deliver = self._mailbox.put
             self._has_joined = True
             self._join()
 
@@ -115,14 +121,27 @@ class Subscription(Closing):
 
     async def call(self, request: Request[T]) -> T:
         """Sends a request that must end by the deadline."""
-        timeout_s = max(0.001, min(self._calls.timeout_s, self._until_s - self._calls.now_s()))
+        timeout_s = min(self._calls.timeout_s, self._calls.left_s(min(self._until_s, self._answer_by_s)))
         return await self._waiter.call(request, timeout_s)
 
     async def try_call(self, request: Request[T]) -> T | None:
-        """Like `call`, but returns None in an outage: the next wait for news raises if the outage lasts too long."""
-        with contextlib.suppress(ServiceUnavailable):
-            return await self.call(request)
-        return None
+        """Like `call`, but returns None in an outage. Raises `NoQuorum` after `silence_s` without an answer.
+
+        The hub cannot notice that silence: a store may answer the hub's calls, and no reads.
+        """
+        self._answer_by_s = min(self._answer_by_s, self._calls.now_s() + self._silence_s)
+        try:
+            result = await self.call(request)
+        except ServiceUnavailable as failure:
+            if self._calls.now_s() < self._answer_by_s:
+                return None
+            silence = NoQuorum(
+                f"the store has not answered this watch's read of its keys for {self._silence_s:g} s: check the store "
+                "with `raft-kv status`, and watch again, with a larger silence_s if the store is only slow"
+            )
+            raise self._calls.shared.explained(silence) from failure
+        self._answer_by_s = math.inf
+        return result
 
     async def receive(self) -> Delivery | None:
         """Returns the next news; None: there is a gap. Raises `Timeout`, `NoQuorum`, `Superseded`, `ClientClosed`."""

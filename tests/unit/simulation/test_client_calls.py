@@ -245,6 +245,19 @@ class TestRecipes:
         assert form.wait(counter.get()) == 4
         assert sim.now_s - began_s == pytest.approx(3, abs=0.5)
 
+    @pytest.mark.long
+    @pytest.mark.parametrize(("burst", "rate"), [(1, 67), (2, 100)])
+    def test_the_rates_that_the_guide_gives_for_a_burst(
+        self, sim: Simulation[kv.Client], burst: int, rate: int
+    ) -> None:
+        limiter = sim.connect().rate_limiter("api", per_s=100, burst=burst)
+        for _ in range(20):  # the first calls wait for an election, and use up the burst
+            limiter.take()
+        began_s = sim.now_s
+        for _ in range(100):
+            limiter.take()
+        assert 100 / (sim.now_s - began_s) == pytest.approx(rate, rel=0.05)
+
     def test_watches_see_a_change(self, sim: Simulation[kv.Client]) -> None:
         async def first_change() -> Any:
             async with sim.connect().aio.watch() as changes:
@@ -255,6 +268,25 @@ class TestRecipes:
         with sim.connect().watch() as changes:
             assert next(changes).value == sim.gather(watching)[0].value == 1
         assert sim.now_s - began_s == pytest.approx(10, abs=0.1)
+
+    @pytest.mark.parametrize("timeout_s", [2, 60, None])
+    def test_a_watch_gives_up_if_only_its_scan_gets_no_answer(
+        self, sim: Simulation[kv.Client], form: Form, timeout_s: float | None
+    ) -> None:
+        store = sim.connect(timeout_s=timeout_s)
+        watch = (store.aio if isinstance(form.store, kv.AsyncClient) else store).watch
+        store.put("a", 1)
+        sim.faults.drop(reply=1, method="query")
+
+        async def heal() -> None:
+            sim.faults.heal()
+
+        sim.spawn(later(12, heal))
+        began_s = sim.now_s
+        with pytest.raises(kv.NoQuorum, match="has not answered this watch's read of its keys for 7 s"):
+            form.wait(watch(silence_s=7))
+        assert sim.now_s - began_s == pytest.approx(7, abs=0.1)
+        form.wait(watch(silence_s=20)).close()  # this one outlasts the drops
 
     def test_wait_for(self, sim: Simulation[kv.Client], form: Form) -> None:
         sim.spawn(later(3, sim.connect().aio.put, "a", 1))

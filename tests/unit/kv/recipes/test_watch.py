@@ -758,6 +758,37 @@ class TestWaitFor:
 
 
 class TestInACoroutine:
+    def test_a_watch_belongs_to_the_loop_in_which_it_begins(self, store: kv.Client) -> None:
+        async def create() -> kv.types.AsyncWatch:
+            return store.aio.watch("a")
+
+        async def follow(changes: kv.types.AsyncWatch) -> list[int]:
+            await store.aio.put("a", 1)
+            async with changes:
+                await store.aio.put("a", 2)
+                return [(await anext(changes)).value for _ in range(2)]
+
+        assert asyncio.run(follow(store.aio.watch("a"))) == [1, 2]
+        assert asyncio.run(follow(asyncio.run(create()))) == [1, 2]
+
+    def test_every_recipe_can_be_created_before_the_loop_runs(self, store: kv.Client) -> None:
+        aio = store.aio
+        jobs = aio.queue("jobs")
+        calls = [aio.put("a", 1), aio.wait_for("a"), anext(aio.watch()), anext(aio.scan_iter()), jobs.put(1)]
+        calls += [aio.counter("c").add(1), aio.rate_limiter("r", per_s=1).take(), aio.barrier("b", parties=1).wait()]
+        blocks = [aio.lease(), aio.lock("l"), aio.semaphore("s", permits=1), aio.transaction()]
+        blocks += [aio.election("e").lead()]
+        calls += [anext(aio.election("e").observe()), jobs.get()]
+
+        async def use() -> None:
+            for call in calls:
+                await call
+            for block in blocks:
+                async with block:
+                    pass
+
+        asyncio.run(use())
+
     def test_watch_and_wait_for_work_in_coroutines(self, store: kv.Client) -> None:
         async def main() -> list[Any]:
             await store.aio.put("a", 1)
