@@ -65,7 +65,7 @@ class _Program(Questions, _Commands):
 
 @click.group(
     cls=_Program,
-    commands=ListedCommands(),  # type: ignore[arg-type]  # no command is added later
+    commands=ListedCommands(),
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(__version__, prog_name="raft-kv")

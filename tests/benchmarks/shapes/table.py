@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
-Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing"]
+Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing", "help"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large", "states"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
 take 5 ms. `quiet` gets no lease reads, `large` is filled first, and `states`, with one member, holds durable actors."""
@@ -39,7 +39,7 @@ class Load:
 class Shape:
     """One row of the benchmark."""
 
-    store: StoreName
+    store: StoreName | None
     work: Load | Event
     targets: tuple[Target, ...]
 
@@ -63,6 +63,7 @@ OPERATIONS: Final = {
 }
 
 SHAPES: Final = {
+    "help": Shape(None, "help", (Target("help_ms", NO_WORSE), Target("start_help_ms"), Target("usage_error_ms"))),
     # Neighbours share their store and their callers, which take long to start.
     "far-put": Shape("far", Load("put"), (Target("p50_ms"),)),
     "far-get": Shape("far", Load("get"), (Target("p50_ms"),)),
