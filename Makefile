@@ -77,8 +77,8 @@ help: ## Show this list.
 		/^[a-z0-9-]+:.* ## / { sub(/:.*/, "", $$1); printf "  %-21s %s\n", $$1, $$2; if ($$3) printf "%26s%s\n", "", "variables: " $$3 }' Makefile
 	@printf '\nThe values shown are examples. Set a variable on the command line: make campaign NAME=chaos ARGS="--chaos 10"\n'
 
-demo: $(VENV)/.package ## Run the demo: load data, drop calls, kill the leader, restart everything, delete the disks, and lose nothing.
-	$(BIN)/raft-kv demo
+demo: $(VENV)/.package ## Run the demo: load data, drop calls, kill the leader, and see what each fault costs. ## ARGS=--all
+	$(BIN)/raft-kv demo $(ARGS)
 
 clean: ## Delete build output, caches and the virtual environment.
 	test ! -e $(VENV)/pyvenv.cfg || rm -rf $(VENV)

@@ -19,6 +19,7 @@ import click
 from raft_actors import kv
 from raft_actors.archive.transfers import uploaded
 from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.cluster.phases import STARTED
 from raft_actors.command_line import FOLDER
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
@@ -31,7 +32,7 @@ from raft_actors.kv.cli.options import (
     stdin,
     storage_option,
 )
-from raft_actors.kv.cli.progress import showing_progress
+from raft_actors.kv.cli.progress import showing_progress, unlogged
 from raft_actors.kv.cli.render import rows_text
 from raft_actors.kv.cli.start_options import (
     archive_arguments,
@@ -256,7 +257,7 @@ def recover(common: Common, member: int | None, from_archive: bool, yes: bool, *
         )
     if not from_archive and not options["force_new_cluster"]:
         raise click.ClickException(WITHOUT_FORCE)
-    with common.connected():
+    with common.connected(), unlogged(STARTED):
         if member is None:
             _recover_from_archive(common, yes)
         else:
@@ -326,7 +327,7 @@ def _wait_for_members(common: Common) -> None:
 
 def _restore(common: Common, path: str, arguments: dict[str, Any]) -> int:
     """Restores the store from the backup at `path`, and returns the size of its state in bytes."""
-    with showing_progress() as on_progress:
+    with showing_progress() as on_progress, unlogged(STARTED):
         transfer = _Transfer(on_progress)
         on_progress("verifying the backup")
         kv.admin.restore_snapshot(

@@ -13,13 +13,21 @@ from pathlib import Path
 from raft_actors import kv
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
+from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Experiment, LeaderKills, Recorded, Setup, conduct
 from raft_actors.kv.cli.bench_results import require_analysis, show_results, step
-from raft_actors.kv.cli.demo_drops import connect_injector
 from raft_actors.kv.cli.demo_kills import DEATH_REPORT
-from raft_actors.kv.cli.demo_setup import ended_afterwards, fresh_directory, fresh_name, ray_running
+from raft_actors.kv.cli.demo_setup import (
+    connect_injector,
+    ended_afterwards,
+    fresh_directory,
+    fresh_name,
+    ray_running,
+    start_store,
+)
 from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.kv.cli.options import Common, say
+from raft_actors.kv.cli.progress import unlogged
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
 from raft_actors.network.ray_internals import reports_hidden
@@ -79,7 +87,7 @@ def run_on_ray(common: Common, setup: Setup, experiment: Experiment) -> int:
 
 def _record(setup: Setup, experiment: Experiment) -> Recorded:
     name = fresh_name("bench")
-    with ExitStack() as stack:
+    with unlogged(RUN_RECORDED), ExitStack() as stack:
         with step("starting Ray" if setup.address is None else "connecting to Ray"):
             data_dir = setup.data_dir or str(fresh_directory("bench"))
             if setup.data_dir is None:
@@ -103,7 +111,7 @@ def _record(setup: Setup, experiment: Experiment) -> Recorded:
 
 def _start_store(name: str, setup: Setup, data_dir: str) -> Path:
     """Returns the directory of the store's run."""
-    kv.start(
+    start_store(
         name,
         members=setup.members,
         data_dir=data_dir,
@@ -111,8 +119,7 @@ def _start_store(name: str, setup: Setup, data_dir: str) -> Path:
         record_dir=str(Path(setup.record_dir).expanduser().absolute()),
         record_values=True,
         faults=True,
-        start_timeout_s=STALL_S,
-    ).close()
+    )
     (path,) = results_of([find_actor(recorder_name(name)).directory.remote()])
     Records(find_recorder(name), None).record_event(COMMAND, line=setup.command)
     return Path(path)

@@ -15,6 +15,13 @@ from raft_actors.system import require_supported_system
 
 @click.command("demo", cls=Question)
 @click.option(
+    "--all",
+    "all_failures",
+    is_flag=True,
+    help="Also kill a durable actor, restart all members, kill a queue's worker, and delete the members' data to "
+    "restore it from the archive.",
+)
+@click.option(
     "--address",
     metavar="HOST:PORT",
     help="Run the demo on this Ray cluster. [default: start a temporary cluster on this machine]",
@@ -35,17 +42,17 @@ from raft_actors.system import require_supported_system
 )
 @click.option(
     "--keys",
-    default=100_000,
+    default=20_000,
     show_default=True,
     type=click.IntRange(1),
     help="Number of keys to load at the beginning of the demo.",
 )
 @click.option(
     "--seconds",
-    default=16.0,
+    default=8.0,
     show_default=True,
     type=Number(number(f"from 2 to {DAY_S:g}", lambda s: 2 <= s <= DAY_S)),
-    help="Seconds for which the clients read and write, at least 2. The leader is killed halfway through.",
+    help="Seconds for which the clients read and write, at least 2. Calls are dropped for half of that time.",
 )
 @click.option(
     "--data-dir",
@@ -65,13 +72,12 @@ from raft_actors.system import require_supported_system
     "--seed", default=1, show_default=True, help="Seed for the clients' random choice of operations and keys."
 )
 @click.pass_context
-def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
+def demo(context: click.Context, /, address: str | None, **options: Any) -> None:
     """Run a demonstration of fault tolerance.
 
     The demo starts its own store and loads data into it. While clients are writing, it drops some calls and kills the
-    leader. It then kills a durable actor, restarts all members, kills a queue worker, and deletes the members' data to
-    restore it from the archive. At the end it checks that nothing was lost.
-    It needs no running Ray cluster, and touches no other store.
+    leader. It then reads everything back, shows the latencies for each fault and what made the slowest operations slow,
+    and writes a report. It needs no running Ray cluster, and touches no other store.
 
     Exit code: 0 if nothing was lost, 1 if a check failed, 2 if the demo could not run.
     """
@@ -82,4 +88,4 @@ def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
         require_supported_system()  # fail before the first step
     except UnsupportedEnvironment as error:
         raise click.ClickException(str(error)) from error
-    context.exit(run_demo(address, **sizes))
+    context.exit(run_demo(address, **options))

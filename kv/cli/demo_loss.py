@@ -1,4 +1,4 @@
-"""The demo's last step: the store loses its processes and its disks, and is restored from its archive."""
+"""The last step of `demo --all`: the store loses its processes and its disks, and is restored from its archive."""
 
 from __future__ import annotations
 

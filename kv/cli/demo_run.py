@@ -1,13 +1,11 @@
-"""`raft-kv demo`: loads real data, kills the leader, restarts the store, deletes its disks, and checks for lost data.
+"""`raft-kv demo`: loads real data, drops calls, kills the leader, and shows what that cost and that nothing is lost.
 
 `run_demo` is the sequence of steps. demo_steps.py says how a step waits and fails.
 
 1. Start a store that records its run, and load the test data (demo_setup.py).
 2. Drop some calls, and then kill the leader, while clients read and write (`_work_through_faults`).
-3. Run the step of each plugin (plugins.py), which kills a durable actor during its calls.
-4. Restart the store, and kill a worker that holds a job (demo_jobs.py).
-5. On a cluster of one machine, delete the store's data and restore it from the archive (demo_loss.py).
-6. Read all data back, and check the recorded run for linearizability.
+3. Only with `--all`: cause the failures of `_survive_more_failures`.
+4. Read all data back, and analyse the recorded run (`show_run`).
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
 found exactly once, and every job was done.
@@ -15,15 +13,14 @@ found exactly once, and every job was done.
 
 from __future__ import annotations
 
-import math
 import random
 import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -35,15 +32,17 @@ from raft_actors.analysis import wording
 from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.remote_recorder import find_recorder
+from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.faults.control import Faults
-from raft_actors.kv.cli.demo_drops import DROP_SHARE, connect_injector, cost_of_drops
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
 from raft_actors.kv.cli.demo_loss import folder_for_the_archive, lose
 from raft_actors.kv.cli.demo_setup import (
+    CLIENT_RATE,
     DemoClient,
     Killed,
     StatusPoller,
+    connect_injector,
     ended_afterwards,
     faults_of,
     fresh_directory,
@@ -52,13 +51,16 @@ from raft_actors.kv.cli.demo_setup import (
     library_words,
     load,
     ray_running,
+    start_store,
 )
 from raft_actors.kv.cli.demo_steps import STALL_S, results_of, step
 from raft_actors.kv.cli.options import say
-from raft_actors.kv.cli.plugins import plugins
+from raft_actors.kv.cli.plugins import DemoOutcome, plugins
+from raft_actors.kv.cli.progress import unlogged
 from raft_actors.kv.cli.top import live_screen, screen
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
+from raft_actors.recording.schema import SETUP_CLIENT
 
 # -- the live display -------------------------------------------------------------------------------------------------
 
@@ -85,7 +87,7 @@ class LiveView:
         rows = operations([call for client in self._clients for call in client.calls], before_s, now_s)
         title = f"{now_s - self._began_s:5.1f} s   {in_words(status)}"
         if self.live is None:
-            click.echo("   ".join([title, *map(_in_a_line, rows)]), err=True)
+            click.echo(f"{title}, {sum(row['ok'] for row in rows):,} operations answered", err=True)
         else:
             self.live.update(screen(title, rows), refresh=True)
 
@@ -121,18 +123,17 @@ def operations(calls: Sequence[Call], begin_s: float, end_s: float) -> list[dict
     return rows
 
 
-def _in_a_line(row: Mapping[str, Any]) -> str:
-    latency = "" if row["p50 ms"] is None else f", p50 {row['p50 ms']} ms"
-    failures = "".join(f", {row[outcome]} {outcome}" for outcome in ("unknown", "not done") if row[outcome])
-    return f"{row['operation']} {row['ok']} ok ({row['per second']}/s{latency}{failures})"
-
-
 # -- the steps --------------------------------------------------------------------------------------------------------
 
 POLL_S: Final = 0.1
-DROP_AT: Final = 0.2
-DROP_FOR: Final = 0.15
-"""When the drops begin and how long they last, as fractions of the clients' time."""
+DROP_SHARE: Final = 0.1
+"""The fraction of requests, and of replies, that the fault injector drops."""
+QUIET_FOR: Final = 0.25
+DROP_FOR: Final = 0.5
+KILLED_FOR: Final = 0.25
+"""The clients' time without a fault, with drops, and after the kill, as fractions of `--seconds`."""
+LATENCY_COLUMNS: Final = ("fault", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms")
+TAIL_PARTS_SHOWN: Final = 3
 FAULTS_SHOWN: Final = 20
 CHECK_S: Final = 30.0
 """Time budget of the whole linearizability check. The write numbers decide most runs in a few seconds."""
@@ -153,6 +154,7 @@ def run_demo(
     data_dir: str | None,
     record_dir: str,
     seed: int,
+    all_failures: bool,
 ) -> int:
     """Runs the demo with the command's options. Returns 0 if nothing was lost, else 1. Raises a `ClickException` that
     names the step that could not run."""
@@ -169,26 +171,22 @@ def run_demo(
         if temporary is not None and not faults:  # data that has failed a check is evidence
             shutil.rmtree(temporary, ignore_errors=True)
 
-    with ExitStack() as stack:
+    with unlogged(RUN_RECORDED), ExitStack() as stack:
         stack.callback(remove_temporary_data)
-
-        def start(**options: Any) -> kv.Client:
-            began_s = time.monotonic()
-            with kv.start(name, members=members, data_dir=data_dir, start_timeout_s=STALL_S, **options) as started:
-                how = f"{started.began} with {members} members in {_since(began_s)}"
-                say(f"Store {name!r} {how}. Its data is in {data_dir}.")
-                return stack.enter_context(kv.connect(name, timeout_s=STALL_S, connect_timeout_s=STALL_S))
-
         with step("starting Ray" if address is None else "connecting to Ray"):
             stack.enter_context(own_kills_unreported())
             stack.enter_context(ray_running(address))
             background = stack.enter_context(ThreadPoolExecutor(1))  # joined after the shutdown, which ends its work
             stack.enter_context(ended_afterwards(name))
         with step("starting the store", shows_progress=True):
-            store = start(record_dir=record_dir, record_values=True, faults=True)
-            connecting = background.submit(connect_injector, name)  # its processes start during the next steps
-        with step("loading the data", shows_progress=sys.stderr.isatty()):
+            start_store(
+                name, members=members, data_dir=data_dir, record_dir=record_dir, record_values=True, faults=True
+            )
+            connecting = background.submit(connect_injector, name)  # its processes start during the next step
+        with step("loading the data", shows_progress=sys.stderr.isatty()), _connect(name) as store:
             _load(store, words)
+        with step("starting the fault injector"):
+            injector = connecting.result()
         with step("dropping calls and killing the leader under load", shows_progress=True):
             workers = [
                 DemoClient(
@@ -201,48 +199,62 @@ def run_demo(
             ]
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
-            drops = _work_through_faults(name, connecting, workers, seconds, run_ns / 1e9)
-        outcomes = []
-        for plugin in plugins():
-            with step(plugin.demo_title):
-                outcomes.append(plugin.demo_step(store))
-        with step("shutting the store down"):
-            say("Shutting down all members, and restarting them on the same data.")
-            store.close()
-            kv.shutdown(name)
-        with step("restarting the store", shows_progress=True):
-            folder = folder_for_the_archive(data_dir)
-            store = start(storage_path=folder)
-        with step("killing a worker that holds a job"):
-            outcomes.insert(0, run_jobs(store))
-        if folder is not None:
-            with step("deleting the store's data"):
-                store.flush(timeout_s=STALL_S)
-                store.close()
-                say(
-                    f"Killing the store's processes and deleting its data directories. Only the archive in {folder} "
-                    "remains."
-                )
-                lose(name, data_dir)
-            with step("restoring the store from its archive", shows_progress=True):
-                take_over = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
-                store = start(storage_path=folder, archive=take_over)
-        with step("reading the data back"):
+            killed = _work_through_faults(name, injector, workers, seconds, run_ns / 1e9)
+        with step("waiting for Ray to restart the killed member"), StatusPoller(name) as poller:
+            poller.wait_for(killed.is_back, "the killed member", STALL_S)
+        outcomes = _survive_more_failures(name, members, data_dir) if all_failures else []
+        with step("reading the data back"), _connect(name) as store:
             say("Reading all data back.")
             faults = [*faults_of(store, words, workers), *(fault for each in outcomes for fault in each.faults())]
         with step("cleaning up"):
-            store.close()
             kv.shutdown(name, flush=False)
             stack.close()
     with step("analysing the recorded run"):
-        has_no_violation = show_run(run_path)
-    click.echo("\n".join(["", drops, *map(str, outcomes)]))
-    return max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
+        report = Path(run_path) / "report.html"
+        has_no_violation = show_run(run_path, report)
+    for outcome in outcomes:
+        click.echo(outcome)
+    exit_code = max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
+    if report.exists():
+        click.echo(f"Report: {report}")
+    return exit_code
+
+
+def _connect(name: str) -> kv.Client:
+    """Returns a patient client. The analysis checks its operations, but leaves them out of the latencies."""
+    return kv.connect(name, label=SETUP_CLIENT, timeout_s=STALL_S, connect_timeout_s=STALL_S)
+
+
+def _survive_more_failures(name: str, members: int, data_dir: str) -> list[DemoOutcome]:
+    """Kills a durable actor (plugins.py), restarts the store, and kills a worker that holds a job (demo_jobs.py). On a
+    cluster of one machine, it then deletes the store's data, and restores that from the archive (demo_loss.py)."""
+    outcomes = []
+    for plugin in plugins():
+        with step(plugin.demo_title), _connect(name) as store:
+            outcomes.append(plugin.demo_step(store))
+    with step("shutting the store down"):
+        say("Shutting down all members, and restarting them on the same data.")
+        kv.shutdown(name)
+    with step("restarting the store", shows_progress=True):
+        folder = folder_for_the_archive(data_dir)
+        start_store(name, members=members, data_dir=data_dir, storage_path=folder)
+    with step("killing a worker that holds a job"), _connect(name) as store:
+        outcomes.append(run_jobs(store))
+    if folder is not None:
+        with step("deleting the store's data"):
+            with _connect(name) as store:
+                store.flush(timeout_s=STALL_S)
+            say(f"Killing the store's processes and deleting its data. Only the archive in {folder} remains.")
+            lose(name, data_dir)
+        with step("restoring the store from its archive", shows_progress=True):
+            take_over = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
+            start_store(name, members=members, data_dir=data_dir, storage_path=folder, archive=take_over)
+    return outcomes
 
 
 def _load(store: kv.Client, words: Mapping[str, int]) -> None:
     began_s = time.monotonic()
-    with click.progressbar(length=len(words), label="loading", file=sys.stderr) as bar:
+    with click.progressbar(length=len(words), label="Loading the data.", file=sys.stderr) as bar:
         for count in load(store, words):
             bar.update(count)
     seconds = time.monotonic() - began_s
@@ -250,63 +262,55 @@ def _load(store: kv.Client, words: Mapping[str, int]) -> None:
 
 
 def _work_through_faults(
-    name: str, connecting: Future[Faults], clients: Sequence[DemoClient], seconds: float, run_s: float
-) -> str:
-    """Runs the clients for `seconds`. Drops some calls in the first half, and kills the leader's process halfway
-    through. Returns what the drops have cost."""
+    name: str, injector: Faults, clients: Sequence[DemoClient], seconds: float, run_s: float
+) -> Killed:
+    """Runs the clients for at least `seconds`: without a fault, with dropped calls, and through the leader's death."""
     view = LiveView(clients, run_s)
-    with (
-        StatusPoller(name) as poller,
-        view.live or nullcontext(),
-        ThreadPoolExecutor(len(clients), thread_name_prefix="demo") as threads,
-    ):
-        client_runs = [threads.submit(client.run) for client in clients]
+    with StatusPoller(name) as poller, view.live or nullcontext():
 
-        def run_until(until_s: float, done: Callable[[kv.types.Status], bool] = lambda _: False) -> None:
-            while time.monotonic() < until_s and not done(poller.latest):
+        def show_for(duration_s: float, or_until: Callable[[kv.types.Status], bool] = lambda _: False) -> None:
+            until_s = time.monotonic() + duration_s
+            while time.monotonic() < until_s and not or_until(poller.latest):
                 view.show(poller.latest)
-                _raise_failure(client_runs, POLL_S)
+                time.sleep(POLL_S)
 
-        try:
-            began_s = time.monotonic()
-            run_until(began_s + seconds * DROP_AT)
-            run_until(math.inf, lambda _: connecting.done())
-            injector, drop_s = connecting.result(), time.monotonic()
-            injector.drop(request=DROP_SHARE, reply=DROP_SHARE)
-            view.say(f"The fault injector now drops {DROP_SHARE:.0%} of all requests and replies.")
-            run_until(time.monotonic() + seconds * DROP_FOR)
-            injector.heal()
-            heal_s = time.monotonic()
-            view.say("The network is healed.")
-            # The lost calls end first, or their cost would be mistaken for that of the kill.
-            run_until(heal_s + STALL_S, lambda _: all(_has_called_since(client, heal_s) for client in clients))
-            run_until(began_s + seconds / 2)
+        view.say(f"The clients now read and write, {len(clients) * CLIENT_RATE:.0f} times a second.")
+        with _running(clients):
+            show_for(seconds * QUIET_FOR)
+
+        injector.drop(request=DROP_SHARE, reply=DROP_SHARE)
+        view.say(f"The fault injector now drops {wording.percent(DROP_SHARE)} of all requests and replies.")
+        with _running(clients):
+            show_for(seconds * DROP_FOR)
+        injector.heal()
+        view.say("The network is healed.")
+
+        with _running(clients):
+            show_for(POLL_S)  # so that the leader dies at work
             killed = _kill(name, poller)
-            peer = f"member {killed.member}, peer process {killed.pid}"
-            view.say(f"Killed the leader of term {killed.term} with SIGKILL ({peer}).")
-            run_until(time.monotonic() + STALL_S, killed.is_replaced)
+            view.say(f"Killed the leader with SIGKILL (member {killed.member}, peer process {killed.pid}).")
+            show_for(seconds * KILLED_FOR)
+            show_for(STALL_S, or_until=killed.is_replaced)
             status = poller.wait_for(killed.is_replaced, "a new leader", timeout_s=0.0)
-            # No duration is shown, because polling the status waits for the dead member. The recorded run has it.
-            view.say(f"Member {status.leader} is the new leader. (This display lags; exact times follow at the end.)")
-            run_until(began_s + seconds)
-            run_until(time.monotonic() + STALL_S, killed.is_back)  # a busy machine needs longer than the clients work
+        view.say(f"Member {status.leader} has taken over.")
+    for client in clients:
+        client.store.close()
+    return killed
+
+
+@contextmanager
+def _running(clients: Sequence[DemoClient]) -> Iterator[None]:
+    """Runs the clients during the block. Their open operations then end, so that those do not meet the next fault."""
+    for client in clients:
+        client.stop.clear()
+    with ThreadPoolExecutor(len(clients), thread_name_prefix="demo") as threads:
+        try:
+            client_runs = [threads.submit(client.run) for client in clients]
+            yield
         finally:
             for client in clients:
                 client.stop.set()
-        for work in client_runs:
-            work.result()
-    for client in clients:
-        client.store.close()
-    return cost_of_drops([call for client in clients for call in client.calls], began_s, drop_s, heal_s)
-
-
-def _has_called_since(client: DemoClient, time_s: float) -> bool:
-    return bool(client.calls) and client.calls[-1].invoked >= time_s * 1e9
-
-
-def _raise_failure(client_runs: Sequence[Future[None]], within_s: float) -> None:
-    """Waits `within_s` seconds, but raises a client's exception as soon as one fails."""
-    for work in wait(client_runs, within_s, FIRST_EXCEPTION).done:
+    for work in client_runs:
         work.result()
 
 
@@ -325,32 +329,52 @@ def _kill(name: str, poller: StatusPoller) -> Killed:
 # -- the final report -------------------------------------------------------------------------------------------------
 
 
-def show_run(path: str) -> bool:
+def show_run(path: str, report: Path) -> bool:
     """Prints the run's numbers and writes its report; prints one sentence instead if the analysis is not installed.
     Returns False if the history is not linearizable."""
+    say("Analysing the recorded run, and writing its report.")
     try:
         analysis.close_run(path)
         run = analysis.load_run(path)
-        summary, gaps, faults = analysis.summary(run), analysis.leader_gaps(run), analysis.unavailability(run)
+        verdict = analysis.check_run(run, time_budget_s=CHECK_S)
+        analysis.write_report(run, verdict, report)
     except ImportError as missing:
         click.echo(f"{missing} Then run: raft-analysis report {path}")
         return True
-    click.echo(f"\noperations\n{wording.table(summary)}\n\nfaults and leader changes")
-    for fault, params in zip(faults.to_dict("records"), run.faults["params"], strict=True):
-        name = wording.fault_name(fault["kind"], fault["target"], params)
-        elected = "" if math.isnan(ms := fault["elect_ms"]) else f", a leader was elected {wording.number(ms)} ms later"
-        click.echo(f"{name} at {fault['t_start'] / 1e9:.1f} s{elected}")
-    for change in gaps[gaps["leader_before"].notna()].to_dict("records"):
-        gap = "unknown" if math.isnan(ms := change["gap_ms"]) else f"{wording.number(ms)} ms"
-        click.echo(
-            f"term {change['term']}: leadership moved from member {change['leader_before']} to member "
-            f"{change['leader_after']}; time without responses to writes or reads: {gap}"
-        )
-    say("Checking whether the history is linearizable, and writing the report.")
-    verdict, page = analysis.check_run(run, time_budget_s=CHECK_S), Path(path) / "report.html"
-    analysis.write_report(run, verdict, page)
-    click.echo("\n".join(["", VERDICTS[verdict.judgement], *verdict.limits, f"Report: {page}"]))
+    latencies = analysis.summary(run, "fault", include_failed=True)
+    click.echo(f"\nLatency for each fault\n{wording.table(latencies[list(LATENCY_COLUMNS)])}")
+    if latencies["warning"].notna().any():
+        click.echo("This machine was busy, which has raised these latencies. The report has the evidence.")
+    click.echo("\n".join(["", "What the tail (the slowest 1 %) was made of", *_tail_lines(run)]))
+    click.echo("\n".join(["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]))
     return verdict.judgement is not Judgement.ILLEGAL
+
+
+def _tail_lines(run: analysis.Run) -> Iterator[str]:
+    """Yields a line for each fault, with the mean latency of its slowest operations, and the largest parts of that."""
+    from raft_actors.analysis.stats import parts  # they need pandas
+    from raft_actors.analysis.stats.faults import NO_FAULT
+
+    rows = parts.breakdown(run, "fault").to_dict("records")
+    tails = [row for row in rows if row["band"] == "tail" and row["group"] != NO_FAULT]
+    width = max((len(row["group"]) for row in tails), default=0)
+    for row in tails:
+        shares = Counter(
+            {
+                cause: round(100 * row[column] / row["latency_ms"])
+                for cause, column in parts.COLUMNS.items()
+                if row[column] > 0
+            }
+        )
+        largest = ", ".join(f"{share} % {cause}" for cause, share in shares.most_common(TAIL_PARTS_SHOWN) if share)
+        yield f"{row['group']:>{width}} {wording.duration(row['latency_ms']):>8}: {largest}"
+
+
+def _failover_lines(run: analysis.Run) -> Iterator[str]:
+    for fault in analysis.unavailability(run).dropna(subset=["elect_ms", "gap_ms"]).to_dict("records"):
+        if fault["kind"] == "kill":
+            elected, gap = wording.duration(fault["elect_ms"]), wording.duration(fault["gap_ms"])
+            yield f"A new leader was elected {elected} after the kill. The clients had no answer for {gap}."
 
 
 def show_verdict(
@@ -365,10 +389,6 @@ def show_verdict(
     outcomes = Counter(call.outcome.value for client in clients for call in client.calls if call.op is not Op.GET)
     click.echo(
         f"Nothing lost: {len(words):,} loaded keys and {outcomes['ok']:,} acknowledged writes are present exactly "
-        f"once. Other writes: {outcomes['unknown']:,} with an unknown outcome, {outcomes['not_done']:,} not applied."
+        f"once.\nOther writes: {outcomes['unknown']:,} with an unknown outcome, {outcomes['not_done']:,} not applied."
     )
     return 0
-
-
-def _since(began_s: float) -> str:
-    return f"{time.monotonic() - began_s:.1f} s"

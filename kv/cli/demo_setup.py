@@ -15,24 +15,29 @@ import sysconfig
 import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import ray
 from ray.exceptions import RayError
 
-from raft_actors import kv
+from raft_actors import faults, kv
 from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Op, Outcome, Written
 from raft_actors.analysis.checker.search import Judgement, judge
+from raft_actors.cluster.phases import STARTED
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
+from raft_actors.kv.cli.options import say
+from raft_actors.kv.cli.progress import showing_progress, unlogged
 from raft_actors.kv.cli.ray_connection import connect_to_ray, create_token_quietly
+from raft_actors.kv.protocol.history_rows import PARTS_MAX
 from raft_actors.network.local_ray import local_ray
 
 # -- a temporary cluster and store ------------------------------------------------------------------------------------
@@ -74,6 +79,29 @@ def fresh_directory(purpose: str) -> Path:
 def fresh_name(purpose: str) -> str:
     """Returns a random store name, which no other store on the cluster has."""
     return f"{purpose}-{secrets.token_hex(3)}"
+
+
+def start_store(name: str, *, members: int, data_dir: str, **options: Any) -> None:
+    """Like `kv.start`. Shows what the start is waiting for, and then prints its result."""
+    began_s = time.monotonic()
+    with showing_progress() as on_progress, unlogged(STARTED):
+        store = kv.start(
+            name, members=members, data_dir=data_dir, start_timeout_s=STALL_S, on_progress=on_progress, **options
+        )
+    store.close()
+    say(f"Store {name!r} {store.began} with {members} members in {time.monotonic() - began_s:.1f} s, in {data_dir}")
+
+
+def connect_injector(name: str) -> faults.Faults:
+    """Like `faults.connect`, but gives an overloaded machine `STALL_S` to start the injector and its agents."""
+    deadline_s = time.monotonic() + STALL_S
+    while True:
+        try:
+            return faults.connect(name, timeout_s=STALL_S)
+        except faults.FaultFailed:
+            if time.monotonic() > deadline_s:
+                raise
+            time.sleep(1.0)
 
 
 @contextmanager
@@ -223,20 +251,28 @@ def kill_leader(status: kv.types.Status) -> Killed:
 KEYS: Final = 64
 """Number of keys for puts, and again for appends: few enough to be shared, enough to keep the lists short."""
 
-LOAD_BATCH: Final = 1000
+BATCH_KEYS: Final = PARTS_MAX
+"""Keys in one call. A run lists no more keys of a call, so its check would not cover a larger batch."""
 
-READ_BATCH: Final = 2000
-"""Keys in one call; 2,000 paths and counts are some 100 KB."""
-
-REJECTED_PAUSE_S: Final = 0.05
+CLIENT_RATE: Final = 15.0
+"""Operations per second of each client: few enough that the latencies show the faults, and not a busy processor."""
 
 
 def load(store: kv.Client, words: Mapping[str, int]) -> Iterator[int]:
     """Puts all words, and yields the size of each acknowledged batch. Raises `OperationError`."""
     remaining = iter(words.items())
-    while batch := dict(islice(remaining, LOAD_BATCH)):
+    while batch := dict(islice(remaining, BATCH_KEYS)):
         store.put_many(batch, timeout_s=STALL_S)
         yield len(batch)
+
+
+class _OpenCall(NamedTuple):
+    op_id: str
+    op: Op
+    key: str
+    invoked_ns: int
+    answer: Future[Any]
+    returned_ns: Future[int]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -250,53 +286,68 @@ class DemoClient:
     rng: random.Random
     stop: threading.Event = field(default_factory=threading.Event)
     calls: list[Call] = field(default_factory=list)
-    """The recorded calls. No two writes have the same value."""
+    """The recorded calls, in the order of their beginning. No two writes have the same value."""
+    _open: deque[_OpenCall] = field(default_factory=deque)
+    """The other calls, oldest first. Their timeout bounds their number."""
 
     def run(self) -> None:
-        """Sends one operation at a time until `stop` is set: 50% gets, 25% puts and 25% appends."""
+        """Sends operations at random times until `stop` is set: 50% gets, 25% puts and 25% appends.
+
+        It does not wait for an answer before the next operation. Otherwise a whole outage would delay only one.
+        """
         words = list(self.words)
         work = (
-            lambda: self._do(Op.GET, self.rng.choice(words)),
-            lambda: self._do(Op.GET, self._key("append")),
-            lambda: self._do(Op.PUT, self._key("put")),
-            lambda: self._do(Op.APPEND, self._key("append")),
+            lambda: self._send(Op.GET, self.rng.choice(words)),
+            lambda: self._send(Op.GET, self._key("append")),
+            lambda: self._send(Op.PUT, self._key("put")),
+            lambda: self._send(Op.APPEND, self._key("append")),
         )
-        while not self.stop.is_set():
+        while not self.stop.wait(self.rng.expovariate(CLIENT_RATE)):
             self.rng.choice(work)()
+            while self._open and self._open[0].returned_ns.done():
+                self._record_oldest()
+        while self._open:
+            self._record_oldest()
 
     def _key(self, kind: str) -> str:
         return f"demo/{kind}/{self.rng.randrange(KEYS)}"
 
-    def _do(self, op: Op, key: str) -> None:
-        op_id = f"{self.number}-{len(self.calls)}"
+    def _send(self, op: Op, key: str) -> None:
+        op_id, invoked_ns = f"{self.number}-{len(self.calls) + len(self._open)}", time.monotonic_ns()
+        answer: Future[Any]
+        match op:
+            case Op.PUT:
+                answer = self.store.submit_put(key, op_id)
+            case Op.APPEND:
+                answer = self.store.submit_append(key, [op_id])
+            case _:
+                answer = self.store.submit_get_versioned(key)
+        sent = _OpenCall(op_id, op, key, invoked_ns, answer, returned_ns=Future())
+        answer.add_done_callback(lambda _: sent.returned_ns.set_result(time.monotonic_ns()))
+        self._open.append(sent)
+
+    def _record_oldest(self) -> None:
+        """Waits for the end of the oldest open call."""
+        op_id, op, key, invoked_ns, answer, returned_ns = self._open.popleft()
         value: Hashable = {Op.PUT: op_id, Op.APPEND: (op_id,)}.get(op, UNSEEN)
-        invoked, outcome = time.monotonic_ns(), Outcome.OK
-        result: Found | Written | None = None
+        result: Found | Written | None
         try:
-            match op:
-                case Op.PUT:
-                    result = Written(version=self.store.put(key, op_id))
-                case Op.APPEND:
-                    result = Written(version=self.store.append(key, [op_id]))
-                case _:
-                    result = seen(self.store.get_versioned(key))
+            outcome, result = Outcome.OK, seen(answer.result()) if op is Op.GET else Written(version=answer.result())
         except kv.OperationError as failure:
-            outcome = Outcome(failure.outcome)
+            outcome, result = Outcome(failure.outcome), None
         self.calls.append(
             Call(
                 op_id=op_id,
                 client=f"client-{self.number}",
                 op=op,
                 key=key,
-                invoked=invoked,
-                returned=time.monotonic_ns(),
+                invoked=invoked_ns,
+                returned=returned_ns.result(STALL_S),
                 outcome=outcome,
                 value=value,
                 result=result,
             )
         )
-        if outcome is not Outcome.OK:
-            self.stop.wait(REJECTED_PAUSE_S)
 
 
 def seen(found: kv.types.Versioned[Any] | None) -> Found:
@@ -309,9 +360,9 @@ def seen(found: kv.types.Versioned[Any] | None) -> Found:
 def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[DemoClient]) -> Iterator[str]:
     """Reads all data, and describes each key whose writes are not present exactly once. Raises `OperationError`."""
     keys = list(words)
-    for first in range(0, len(keys), READ_BATCH):
-        found = store.get_many(keys[first : first + READ_BATCH], timeout_s=STALL_S)
-        for key in keys[first : first + READ_BATCH]:
+    for first in range(0, len(keys), BATCH_KEYS):
+        found = store.get_many(keys[first : first + BATCH_KEYS], timeout_s=STALL_S)
+        for key in keys[first : first + BATCH_KEYS]:
             if found.get(key) != words[key]:
                 yield f"{key}: loaded with {words[key]}, found {found.get(key, 'nothing')}"
     calls: list[Call] = []

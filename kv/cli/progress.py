@@ -8,9 +8,10 @@ not installed, each phase gets one line. A phase that takes long gets further li
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 
 from raft_actors.cluster.caller.progress import ProgressLog, refreshing
 from raft_actors.kv.cli.options import say
@@ -34,3 +35,17 @@ def showing_progress() -> Iterator[Callable[[str], None]]:
 
     with live or nullcontext(), refreshing(show) as on_progress:
         yield on_progress
+
+
+@contextmanager
+def unlogged(*messages: str) -> Iterator[None]:
+    """Hides these log messages of cluster/phases.py, for a command that says the same in its own words."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.msg not in messages
+
+    with ExitStack() as stack:
+        for handler in logging.getLogger("raft_actors").handlers:
+            handler.addFilter(is_shown)
+            stack.callback(handler.removeFilter, is_shown)
+        yield

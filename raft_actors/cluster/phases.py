@@ -43,6 +43,10 @@ STALLED_S: Final = 15.0
 """Seconds without progress after which a report also says what each member is waiting for. Those reasons advise
 checks such as `ray status`, and a healthy start on a laptop can take 10 s until its first member is ready."""
 
+STARTED: Final = "store=%s %s: %s members, log at index %s"
+RUN_RECORDED: Final = "store=%s recorded its run in %s on %s"
+"""The log messages with which a start and a shutdown end. A command that reports these results itself hides them."""
+
 
 def phase_of(report: str) -> str:
     """Returns the phase that a report names, without the detail."""

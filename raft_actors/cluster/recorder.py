@@ -35,6 +35,7 @@ from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
 from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.cluster.record_dir import make_run_directory
 from raft_actors.config import RECORD_BYTES_MAX
 from raft_actors.core.types import MemberId
@@ -392,7 +393,7 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
         if directory is not None:
             node = "the recorder's node" if run is None else f"node {run.node}"  # release 2.3 leaves no note
             # Python shows no lower level by default, and a job's output may be all that its user sees.
-            LOG.warning("store=%s recorded its run in %s on %s", group, directory, node)
+            LOG.warning(RUN_RECORDED, group, directory, node)
         elif run is not None and run == find_open_run(group):  # otherwise another shutdown has reported the run
             LOG.warning("store=%s %s", group, run.describe_early_end())
     except RayError:

@@ -44,7 +44,14 @@ from raft_actors.cluster.caller.unused_arguments import unused_placement
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, StartProgress
-from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, STARTING_RECORDER, PhaseReporter
+from raft_actors.cluster.phases import (
+    AWAITING_LEADER,
+    AWAITING_NODES,
+    RECOVERING,
+    STARTED,
+    STARTING_RECORDER,
+    PhaseReporter,
+)
 from raft_actors.cluster.recorder import start_recorder
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId, WriteClass
@@ -114,7 +121,7 @@ def start_and_write(
                 options.record_bytes_max,
                 options.record_values,
             )
-    LOG.info("store=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
+    LOG.info(STARTED, options.group, rebuilt_as or how, options.members, index)
     return how
 
 

@@ -1,6 +1,6 @@
 """Runs a small version of the demo on real Ray, and checks its output and the run that it records.
 
-The demo kills a leader, a worker and a durable actor, restarts the store, and verifies that nothing is lost.
+The demo drops calls, kills a leader, and verifies that nothing is lost. The failures of `--all` are in the slow tier.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 import ray
 
 from raft_actors import analysis
-from raft_actors.analysis.wording import number
+from raft_actors.analysis.wording import duration
 from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
 from tests.support.cluster.world import eventually, forking_variables
 
@@ -31,8 +31,12 @@ def directory(tmp_path_factory: pytest.TempPathFactory, a_real_disk: None) -> Pa
 
 @pytest.fixture(scope="module")
 def output(directory: Path) -> str:
+    return run_demo(directory)
+
+
+def run_demo(directory: Path, *options: str) -> str:
     """The output of one demo. The demo starts its own Ray, as for a new user without an auth token."""
-    arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
+    arguments = ["--keys=2500", "--seconds=2", *options]
     places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
     environment["HOME"] = str(directory)
@@ -49,30 +53,44 @@ def output(directory: Path) -> str:
             check=False,
         )
     assert done.returncode == 0, done.stdout
+    assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", done.stdout), "log lines of Ray"
     return done.stdout
 
 
-def test_the_demo_prints_no_log_lines_of_ray(output: str) -> None:
-    assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", output)
+def test_the_start_and_the_run_are_each_reported_once(output: str, directory: Path) -> None:
+    assert re.findall(r"created|resumed|restored", output) == ["created"]
+    assert output.count(str(directory / "runs")) == 1
 
 
-def test_a_durable_actor_that_is_killed_in_its_calls_counts_each_once(output: str) -> None:
+def test_the_demo_ends_on_one_screen_with_the_cost_of_each_fault(output: str) -> None:
+    ending = output[output.index("Latency for each fault") :]
+    *lines, report = ending.splitlines()
+    assert report.startswith("Report: ")
+    assert sum(len(line) // 101 + 1 for line in lines) <= 21, ending
+    for fault in ("none", "drop request=0.1 reply=0.1", r"kill peer \d"):
+        assert re.search(rf"^ *{fault} +[1-9][\d,]* +[\d.]+ % +\d", ending, re.MULTILINE), ending
+        assert fault == "none" or re.search(rf"^ *{fault} +[\d.]+ m?s: \d+ % \w", ending, re.MULTILINE), ending
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("a_real_disk")
+def test_nothing_is_lost_with_an_actor_a_worker_or_all_disks(tmp_path: Path) -> None:
+    output = run_demo(tmp_path, "--all")
     assert re.search(r"Killed the actor \(process \d+\) with [1-9]\d* calls in flight", output)
     assert "Each call took effect once: 200 of 200" in output
 
-
-def test_the_demo_prints_what_its_dropped_calls_cost(output: str) -> None:
-    assert re.search(r"Dropping 1% .*\n  before: [1-9].* 0 failed\n  during: [1-9].*p50 .* failed", output)
-
-
-def test_the_job_of_a_killed_worker_is_done_by_another(output: str) -> None:
     killed = re.search(r"Killed worker 0 \(process \d+\) while it held job (\d+)", output)
     assert killed, output
     assert re.search(rf"No job lost: all 100 are done\. Worker [12] did job {killed[1]} of the killed worker", output)
 
-
-def test_a_store_without_processes_and_disks_comes_back_from_a_folder(output: str) -> None:
+    assert re.findall(r"(\w+) with 3 members", output) == ["created", "resumed", "restored"]
     assert re.search(r"Only the archive .*\n(.*\n)*Store .* restored with 3 members .*\n(.*\n)*Nothing lost", output)
+
+    (path,) = (tmp_path / "runs").iterdir()
+    run = analysis.load_run(path)
+    assert list(analysis.actor_crashes(run)["key"]) == ["demo/tickets"]
+    assert "later gap" not in run.gaps[0], "an actor that ends without a crash sends its last rows"
+    assert "Tickets (demo/tickets) had 1 restart" in (path / "report.html").read_text()
 
 
 def test_a_death_that_the_demo_did_not_cause_is_reported(ray_cluster: None, capsys: pytest.CaptureFixture[str]) -> None:
@@ -106,7 +124,7 @@ def test_a_process_on_another_node_is_killed_by_a_task(ray_cluster: None, monkey
         assert process.wait(timeout=30) == -signal.SIGKILL
 
 
-def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, directory: Path) -> None:
+def test_dropped_calls_and_a_killed_leader_lose_nothing(output: str, directory: Path) -> None:
     assert "Nothing lost: 2,500 loaded keys" in output
     assert "NaN" not in output
 
@@ -116,10 +134,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert (path / "report.html").stat().st_size > 50_000
     run = analysis.load_run(path)
     assert run.meta["complete"]
-    assert set(run.ops["op"]) == {"put_many", "get", "get_many", "put", "append", "commit", "scan", "count"}
-    assert list(analysis.actor_crashes(run)["key"]) == ["demo/tickets"]
-    assert "later gap" not in run.gaps[0], "an actor that ends without a crash sends its last rows"
-    assert "Tickets (demo/tickets) had 1 restart" in (path / "report.html").read_text()
+    assert set(run.ops["op"]) == {"put_many", "get", "get_many", "put", "append"}
     assert list(run.faults["kind"]) == ["drop", "kill"]
     assert run.faults["t_end"].notna().all()
     _, kill = run.faults.to_dict("records")
@@ -132,7 +147,5 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert change["leader_after"] != kill["target"] or came_back["t_event"].min() < change["t_leader"]
     assert change["recovered"]
     _, cost = analysis.unavailability(run).to_dict("records")
-    assert f"kill peer {kill['target']} at {kill['t_start'] / 1e9:.1f} s" in output
-    assert f"elected {number(cost['elect_ms'])} ms later" in output
-    assert f"without responses to writes or reads: {number(change['gap_ms'])} ms" in output
-    assert "after the kill" not in output, "what a status poll sees is no measure of the fail-over"
+    assert f"elected {duration(cost['elect_ms'])} after the kill" in output
+    assert f"no answer for {duration(cost['gap_ms'])}" in output

@@ -26,7 +26,7 @@ from raft_actors import analysis
 from raft_actors.analysis.plots import seeds_report
 from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
 from raft_actors.cluster import record_dir
-from raft_actors.kv.cli import bench_faults, bench_seeds, bench_simulated
+from raft_actors.kv.cli import bench_faults, bench_load, bench_results, bench_seeds, bench_simulated
 from raft_actors.kv.cli.main import cli
 from tests.support.analysis.runs import points_of
 from tests.support.kv.waiters import until
@@ -39,8 +39,9 @@ TINY = "--drop 0 --seconds 0.1 --members 1"
 
 
 @pytest.fixture(autouse=True)
-def _one_core(monkeypatch: pytest.MonkeyPatch) -> None:
+def _one_core_and_few_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_seeds, "cpu_count", lambda: 1)
+    monkeypatch.setattr(bench_load, "KEYS_MAX", 10)
 
 
 @pytest.fixture
@@ -50,6 +51,11 @@ def figures(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     monkeypatch.setattr(analysis, "write_report", Mock())
     monkeypatch.setattr(seeds_report, "picture", lambda _, figure, alt: drawn.append(figure))
     return drawn
+
+
+@pytest.fixture
+def no_figures(figures: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench_results, "_plot_seeds", Mock())
 
 
 def bench(words: str, runs: Path, exit_code: int = 0) -> Result:
@@ -117,7 +123,7 @@ def test_a_seed_that_fails_is_named_and_leaves_no_run(tmp_path: Path, monkeypatc
     ],
     ids=["Ctrl-C", "a failure"],
 )
-@pytest.mark.usefixtures("figures")
+@pytest.mark.usefixtures("no_figures")
 def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong(
     stop: BaseException, printed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +141,7 @@ def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong
     assert "Seed 0: f1 had no effect" in report
 
 
-@pytest.mark.usefixtures("figures")
+@pytest.mark.usefixtures("no_figures")
 def test_a_worker_answers_in_one_write_which_its_death_cannot_cut_short(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +167,7 @@ def test_a_record_dir_of_another_user_is_rejected_as_on_ray(tmp_path: Path, monk
 
 
 @needs_other_user
+@pytest.mark.usefixtures("no_figures")
 def test_a_volume_of_another_user_gets_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     os.chown(tmp_path, NOBODY, NOBODY)
     bench(f"bench --simulate {TINY}", tmp_path)

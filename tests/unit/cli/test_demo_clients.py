@@ -30,11 +30,11 @@ OPERATIONS = 40
 
 
 class StopAfter(threading.Event):
-    """An event that becomes set after a fixed number of checks."""
+    """An event that becomes set after a fixed number of waits, which take no time."""
 
     asked = 0
 
-    def is_set(self) -> bool:
+    def wait(self, timeout: float | None = None) -> bool:
         self.asked += 1
         return self.asked > OPERATIONS
 
