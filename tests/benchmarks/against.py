@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -28,6 +30,7 @@ from tests.benchmarks.shapes.turns import (
     SideProcess,
     Size,
     conditions,
+    in_turn,
     measure,
     running_side,
     until_a_failure,
@@ -36,13 +39,20 @@ from tests.benchmarks.shapes.turns import (
 HERE: Final = "here"
 BASE: Final = "base"
 CONTROL_SHARE: Final = 0.3
+HELP: Final = "help"
+"""The shape that needs no Ray, and so no sides."""
+HELP_COMMANDS: Final = {"help_ms": ["--help"], "start_help_ms": ["start", "--help"], "usage_error_ms": ["get"]}
 
 
 def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
     """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException` if it is neither."""
     results, sentence = {}, f"{conditions(size)}; the base is {base}"
+    if HELP in shapes:
+        results[HELP] = _measure_help(base, size.turns)
+    if not (on_ray := [name for name in shapes if name != HELP]):
+        return Run(results, f"{sentence}.")
     with running_sides(base, size.cpus) as sides, until_a_failure(say):
-        for name in shapes:
+        for name in on_ray:
             contenders = {label: Contender(side, STORE) for label, side in sides.items()}
             if isinstance(SHAPES[name].work, Load):
                 contenders |= {
@@ -52,6 +62,23 @@ def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str
             for row in gain_rows({name: results[name]}):
                 say(f"{name}, {row['measure']}: {row['times better']} times better")
     return Run(results, f"{sentence}; the large store has {size.keys:,} keys, and gets one turn.")
+
+
+def _measure_help(base: str, turns: int) -> dict[str, list[Turn]]:
+    """Times `raft-kv` in both trees. A first turn compiles the modules, and does not count."""
+    measured: dict[str, list[Turn]] = {BASE: [], HERE: []}
+    with compared_trees(base) as trees:
+        for number in range(1 + turns):
+            for label in in_turn(list(trees), number):
+                measured[label].append({name: _usage_ms(trees[label], words) for name, words in HELP_COMMANDS.items()})
+    return {label: of_tree[1:] for label, of_tree in measured.items()}
+
+
+def _usage_ms(tree: Path, words: Sequence[str]) -> float:
+    command, began_s = [sys.executable, "-m", "raft_actors.kv", *words], time.monotonic()
+    done = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)  # `-m` looks there first
+    assert (done.stdout + done.stderr).startswith("Usage: raft-kv"), done
+    return (time.monotonic() - began_s) * 1000
 
 
 def gain_rows(results: Results) -> list[dict[str, str]]:

@@ -11,7 +11,6 @@ import math
 import os
 import random
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -77,7 +76,7 @@ class Side:
         """Start what the shape needs; the store `large` gets `keys` keys. Returns a remark for the reader, if any."""
         self._work = shape.work
         self._keep_callers(shape.work.processes if isinstance(shape.work, Load) else 0)
-        if shape.store is not None and shape.store != self._name:
+        if shape.store != self._name:
             self._change_store(shape.store, keys if shape.store == "large" else KEYS)
         if isinstance(shape.work, Load) and shape.work.operation == "lease get" and not self._has_lease_reads():
             self._work = replace(shape.work, operation="get")
@@ -131,12 +130,6 @@ class Side:
                 return self._new_store()
             case "listing":
                 return listing.turn(str(self._name))
-            case "help":
-                return {
-                    "help_ms": command_ms("--help"),
-                    "start_help_ms": command_ms("start", "--help"),
-                    "usage_error_ms": command_ms("get"),
-                }
             case "restart":
                 return self._restart()
         if self._work.operation in ("get", "lease get") and candidate not in self._filled:
@@ -264,14 +257,6 @@ class Side:
                 is_actor = process.name().startswith("ray::") and not process.name().startswith("ray::IDLE")
                 kinds[process.pid] = "other actors" if is_actor else "rest"
         return kinds | member_kinds(kv.status(str(self._name)))
-
-
-def command_ms(*words: str) -> float:
-    """Milliseconds that `raft-kv` takes to print its usage. `-E` leaves out far.py, and `-m` finds the side's code."""
-    command, began_s = [sys.executable, "-E", "-m", "raft_actors.kv", *words], time.monotonic()
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.stdout + done.stderr).startswith("Usage: raft-kv"), done
-    return (time.monotonic() - began_s) * 1000
 
 
 def member_kinds(status: kv.types.Status) -> dict[int, str]:

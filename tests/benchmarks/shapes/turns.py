@@ -179,7 +179,7 @@ def measure(
     for side in sides:
         if (remark := side.receive()) is not None:
             say(f"{name}, {side.name}: {remark}")
-    if isinstance(shape.work, Load) or shape.work in ("first contact", "listing", "help"):
+    if isinstance(shape.work, Load) or shape.work in ("first contact", "listing"):
         is_relayed = shape.store == "far" and isinstance(shape.work, Load) and shape.work.processes > 1
         for contender in sorted(contenders.values(), key=lambda each: each.candidate == STORE):  # stores last
             contender.turn(RELAY_WARM_UP_S if is_relayed and contender.candidate == STORE else WARM_UP_S)
