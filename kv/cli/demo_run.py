@@ -5,7 +5,7 @@
 1. Start a store that records its run, and load the test data (demo_setup.py).
 2. Drop some calls, and then kill the leader, while clients read and write (`_work_through_faults`).
 3. Only with `--all`: cause the failures of `_survive_more_failures`.
-4. Read all data back, and analyse the recorded run (`show_run`).
+4. Read all data back, and analyse the recorded run (`describe_run`).
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
 found exactly once, and every job was done.
@@ -211,9 +211,8 @@ def run_demo(
             stack.close()
     with step("analysing the recorded run"):
         report = Path(run_path) / "report.html"
-        has_no_violation = show_run(run_path, report)
-    for outcome in outcomes:
-        click.echo(outcome)
+        lines, has_no_violation = describe_run(run_path, report)
+    click.echo("\n".join([*lines, *map(str, outcomes)]))
     exit_code = max(show_verdict(words, workers, faults, data_dir), int(not has_no_violation))
     if report.exists():
         click.echo(f"Report: {report}")
@@ -329,9 +328,9 @@ def _kill(name: str, poller: StatusPoller) -> Killed:
 # -- the final report -------------------------------------------------------------------------------------------------
 
 
-def show_run(path: str, report: Path) -> bool:
-    """Prints the run's numbers and writes its report; prints one sentence instead if the analysis is not installed.
-    Returns False if the history is not linearizable."""
+def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
+    """Writes the run's report. Returns its results as text, which is one sentence if the analysis is not installed, and
+    False if the history is not linearizable."""
     say("Analysing the recorded run, and writing its report.")
     try:
         analysis.close_run(path)
@@ -339,15 +338,14 @@ def show_run(path: str, report: Path) -> bool:
         verdict = analysis.check_run(run, time_budget_s=CHECK_S)
         analysis.write_report(run, verdict, report)
     except ImportError as missing:
-        click.echo(f"{missing} Then run: raft-analysis report {path}")
-        return True
+        return [f"{missing} Then run: raft-analysis report {path}"], True
     latencies = analysis.summary(run, "fault", include_failed=True)
-    click.echo(f"\nLatency for each fault\n{wording.table(latencies[list(LATENCY_COLUMNS)])}")
+    lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
     if latencies["warning"].notna().any():
-        click.echo("This machine was busy, which has raised these latencies. The report has the evidence.")
-    click.echo("\n".join(["", "What the tail (the slowest 1 %) was made of", *_tail_lines(run)]))
-    click.echo("\n".join(["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]))
-    return verdict.judgement is not Judgement.ILLEGAL
+        lines.append("This machine was busy, which has raised these latencies. The report has the evidence.")
+    lines += ["", "What the tail (the slowest 1 %) was made of", *_tail_lines(run)]
+    lines += ["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]
+    return lines, verdict.judgement is not Judgement.ILLEGAL
 
 
 def _tail_lines(run: analysis.Run) -> Iterator[str]:
