@@ -197,6 +197,8 @@ def run_demo(
                 )
                 for number in range(clients)
             ]
+            with _connect(name) as store:  # the clients share a connection, whose start would count as their latency
+                store.put("demo/connected", True)
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
             killed = _work_through_faults(name, injector, workers, seconds, run_ns / 1e9)
