@@ -535,6 +535,8 @@ class _LoopMailbox:
         return self._items.empty()
 
     async def get(self, timeout_s: float) -> Any:
+        if asyncio.get_running_loop() is not self._loop:
+            raise InvalidArgument("this watch began in another event loop: start a new one with store.aio.watch")
         try:
             async with asyncio.timeout(timeout_s):  # `asyncio.wait_for` of Python 3.11 may lose a cancellation
                 return await self._items.get()

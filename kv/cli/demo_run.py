@@ -201,6 +201,7 @@ def run_demo(
                 store.put("demo/connected", True)
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
+            say(f"The run is recorded in {run_path}")
             killed = _work_through_faults(name, injector, workers, seconds, run_ns / 1e9)
         with step("waiting for Ray to restart the killed member"), StatusPoller(name) as poller:
             poller.wait_for(killed.is_back, "the killed member", STALL_S)
@@ -288,7 +289,7 @@ def _work_through_faults(
 
         with _running(clients):
             show_for(POLL_S)  # so that the leader dies at work
-            killed = _kill(name, poller)
+            killed = _kill(name)
             view.say(f"Killed the leader with SIGKILL (member {killed.member}, peer process {killed.pid}).")
             show_for(seconds * KILLED_FOR)
             show_for(STALL_S, or_until=killed.is_replaced)
@@ -315,10 +316,11 @@ def _running(clients: Sequence[DemoClient]) -> Iterator[None]:
         work.result()
 
 
-def _kill(name: str, poller: StatusPoller) -> Killed:
+def _kill(name: str) -> Killed:
     """Kills the leader's process, and records the kill in the run."""
-    status = poller.wait_for(lambda status: status.leader is not None, "a leader", STALL_S)
     recorder = find_recorder(name)
+    with StatusPoller(name) as poller:  # a new one, because the drops may have caused an election
+        status = poller.wait_for(lambda status: status.leader is not None, "a leader", STALL_S)
     killed = kill_leader(status)
     if recorder is not None:
         row = {"fault_id": "kill-1", "kind": "kill", "target": str(killed.member), "t_start": recorder.now_ns()}
@@ -345,7 +347,7 @@ def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
     lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
     if latencies["warning"].notna().any():
         lines.append("This machine was busy, which has raised these latencies. The report has the evidence.")
-    lines += ["", "What the tail (the slowest 1 %) was made of", *_tail_lines(run)]
+    lines += ["", "The tail (the slowest 1 %): its mean latency, and what that was made of", *_tail_lines(run)]
     lines += ["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]
     return lines, verdict.judgement is not Judgement.ILLEGAL
 

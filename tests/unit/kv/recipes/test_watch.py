@@ -771,6 +771,16 @@ class TestInACoroutine:
         assert asyncio.run(follow(store.aio.watch("a"))) == [1, 2]
         assert asyncio.run(follow(asyncio.run(create()))) == [1, 2]
 
+    def test_a_watch_that_has_begun_rejects_another_loop(self, store: kv.Client) -> None:
+        async def next_value() -> Any:
+            return (await anext(changes)).value
+
+        store.put("a", 1)
+        changes = store.aio.watch("a")
+        assert asyncio.run(next_value()) == 1
+        with pytest.raises(kv.errors.InvalidArgument, match="start a new one"):
+            asyncio.run(next_value())
+
     def test_every_recipe_can_be_created_before_the_loop_runs(self, store: kv.Client) -> None:
         aio = store.aio
         jobs = aio.queue("jobs")
