@@ -14,6 +14,7 @@ from functools import partialmethod
 from pathlib import Path
 
 import pytest
+from ray._private.node import Node
 from ray._private.parameter import RayParams
 
 from raft_actors.core.types import MemberId
@@ -21,11 +22,18 @@ from raft_actors.network.local_ray import local_ray
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
 from tests.support import process_threads
-from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, shutting_down
+from tests.support.cluster.world import (
+    FOR_WORKERS,
+    FORKED_AGENTS,
+    NO_STATISTICS,
+    REPOSITORY,
+    forkservers,
+    shutting_down,
+)
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
-NO_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "86400"}
-"""Stops Ray from scanning for new log files ten times a second, which gets slower with each worker."""
+NO_MONITORS = {"no_monitor": True, "include_log_monitor": False}
+"""Leaves out the autoscaler, and the process that scans the workers' log files ten times a second."""
 WORKER_PORTS = {"min_worker_port": 20_000 + secrets.randbelow(8_000), "max_worker_port": 32_767}
 """Gives workers their ports from a range, as `ray start` does. `ray.init` has no such argument, and lets the kernel
 choose. In one such session, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The
@@ -39,11 +47,13 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("RAFT_ACTORS_TEST_FORKSERVERS", addresses)
         patch.setenv("PYTHONPATH", str(REPOSITORY), prepend=os.pathsep)  # also when nothing is installed
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
-        for name, value in NO_LOG_MONITOR.items():
-            patch.setenv(name, value)
         with pytest.MonkeyPatch.context() as for_workers:
+            for name, value in (FORKED_AGENTS | NO_STATISTICS).items():
+                for_workers.setenv(name, value)
             for_workers.setenv("PYTHONPATH", str(FOR_WORKERS), prepend=os.pathsep)
-            for_workers.setattr(RayParams, "__init__", partialmethod(RayParams.__init__, **WORKER_PORTS))
+            for_workers.setattr(RayParams, "__init__", partialmethod(RayParams.__init__, **WORKER_PORTS, **NO_MONITORS))
+            # Even without a dashboard, Ray starts the dashboard's process for usage statistics, and waits for it.
+            for_workers.setattr(Node, "start_api_server", lambda *_, **__: None)
             quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
             stack.enter_context(local_ray(num_cpus=2, object_store_memory=OBJECT_STORE_BYTES, **quiet))
         yield
@@ -99,5 +109,5 @@ def forked_drivers(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "raft_actors.kv.durable_actors.survival.runs.PROGRAM",
         f"import sys; sys.path[0], sys.argv[0] = {str(FOR_WORKERS)!r}, {str(FOR_WORKERS / 'crash_driver.py')!r}; "
-        f"import forkserver; forkserver.run_in_fork({address!r})",
+        f"import fork_client; fork_client.run_in_fork({address!r})",
     )

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import gc
 import importlib.util
-import json
+import marshal
 import os
 import runpy
 import select
@@ -33,21 +33,15 @@ LOADED = (
     "raft_actors.peer.actor",
     "raft_actors.kv.server.actor",
     "raft_actors.kv.lifecycle",
+    "raft_actors.kv.recipes.transaction",
+    # A worker imports these while it starts or exits.
+    "concurrent.futures.thread",
+    "pkgutil",
+    "ray._common.usage.usage_lib",
+    "ray._private.arrow_serialization",
+    "ray.dag.compiled_dag_node",
 )
 DURABLE_ACTORS = "raft_actors.kv.durable_actors"
-
-
-def run_in_fork(address: str) -> None:
-    """Has a fork run this process's command, and exits when the fork does. Returns if no server listens."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asked:
-        try:
-            asked.connect(address)
-        except OSError:
-            return
-        request = json.dumps([sys.argv, os.getcwd(), dict(os.environ)])
-        socket.send_fds(asked, [request.encode()], [0, 1, 2])
-        asked.recv(1)  # returns when the fork exits, which closes the other end
-    os._exit(0)
 
 
 def serve(address: str) -> list[str]:
@@ -62,13 +56,14 @@ def serve(address: str) -> list[str]:
             asked, _ = listening.accept()
             request, streams, _, _ = socket.recv_fds(asked, LARGEST_BYTES, 3)
             if request:
-                command, directory, environment = json.loads(request)
+                command, directory, environment = marshal.loads(request)
                 load(environment)
                 if os.fork() == 0:
                     break
             for stream in (*streams, asked.detach()):
                 os.close(stream)
-    asked.detach()  # stays open until this fork exits
+    # The socket stays open until this fork exits. Ray's setup_worker.py goes on as the worker's command, by `exec`.
+    os.set_inheritable(asked.detach(), command[0].endswith("/setup_worker.py"))
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -86,6 +81,7 @@ def load(environment: dict[str, str]) -> None:
     os.environ.update(environment)
     # Ray 2.56 would take every fork for a worker of the first request's job.
     os.environ["RAY_JOB_ID"] = NO_JOB
+    gc.disable()  # imports leave hardly any garbage
     import ray.actor  # only now: Ray reads its environment when it is imported
 
     class UrandomClassID:
@@ -103,6 +99,7 @@ def load(environment: dict[str, str]) -> None:
             importlib.import_module(f"{DURABLE_ACTORS}.{name}")
     ray.actor.ActorClassID = ray.ActorClassID
     gc.freeze()
+    gc.enable()
 
 
 if __name__ == "__main__":

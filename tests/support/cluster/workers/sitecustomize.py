@@ -10,11 +10,11 @@ if "RAFT_ACTORS_TEST_BAD_DISKS" in os.environ:  # see tests/campaigns/bad_disks.
     bad_disk.install()
 
 addresses = os.environ.get("RAFT_ACTORS_TEST_FORKSERVERS")
-forked = ("/default_worker.py",)
-if "RAFT_ACTORS_TEST_FORK_AGENTS" in os.environ:  # see three_nodes.py
+forked = ("/default_worker.py", "/setup_worker.py")
+if "RAFT_ACTORS_TEST_FORK_AGENTS" in os.environ:  # see FORKED_AGENTS in world.py
     forked += ("/dashboard/agent.py", "/runtime_env/agent/main.py")
 if addresses and sys.argv[0].endswith(forked):
-    from forkserver import run_in_fork
+    from fork_client import run_in_fork
 
     ours = addresses.split(os.pathsep)
     run_in_fork(ours[os.getpid() % len(ours)])
