@@ -31,7 +31,7 @@ from raft_actors.kv.durable_actors.process import ray_process
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 from tests.support.kv import durable_errors
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 STORE = "durable"
 CONFIG = kv.Config(raft=FAST)
@@ -96,6 +96,7 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
     return Counter
 
 
+@pytest.mark.quick
 def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client, tmp_path: Path) -> None:
     counter = ray.remote(**RESTARTING)(counter_class()).options(name="counter", namespace="app").remote()
     pid = get(counter.pid.remote())

@@ -20,7 +20,7 @@ from tests.support.cluster.world import FAST, PATIENCE_S, eventually, has_ended,
 from tests.support.kv import advised
 from tests.support.kv.advised import block_until, is_reached
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 STORE = "durable-methods"
 

@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.process import kept_arguments
 from raft_actors.kv.durable_actors.start import crashes
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 STORE = "restarts"
 

@@ -38,7 +38,7 @@ from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
 from tests.support.repository.blocks import DOCS, each_block
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 STORE = "entities"
 

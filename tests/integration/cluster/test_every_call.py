@@ -21,7 +21,7 @@ from raft_actors import kv
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, Tally, shutting_down
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 CONFIG = kv.Config(raft=FAST)
 STEADY = raft_actors.RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
@@ -218,6 +218,7 @@ def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
         yield name
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("prefix", ["", "Async"], ids=["blocking", "aio"])
 def test_every_client_call_works(running: str, prefix: str) -> None:
     called: set[str] = set()

@@ -50,7 +50,7 @@ from tests.support.cluster.world import (
 )
 from tests.support.simulation import programs
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 NAME = "faulted"
 CONFIG = kv.Config(raft=RaftConfig(**{**FAST.to_dict(), "snapshot_log_bytes": 300_000}))
@@ -90,6 +90,7 @@ def c2(injector: Faults) -> Iterator[kv.Client]:
         yield client
 
 
+@pytest.mark.quick
 def test_the_peers_of_these_tests_check_their_state_after_every_event(store: kv.Client) -> None:
     eventually(lambda: all(checks_every_event(NAME, member_id) for member_id in ALL))
 
@@ -148,6 +149,7 @@ class TestLinks:
             injector.kill("leader")
         assert injector.resume(third)
 
+    @pytest.mark.quick
     def test_a_partition_leaves_each_client_with_its_side(self, injector: Faults, c1: kv.Client, c2: kv.Client) -> None:
         alone = leader_of(NAME)
         injector.partition([alone, "c1"], [*others_of_three(alone), "c2"])
@@ -187,7 +189,7 @@ class TestLinks:
         injector.heal()
         eventually(lambda: row_of(NAME, cut_off).commit_index == row_of(NAME, leader_of(NAME)).commit_index)
 
-    @pytest.mark.long
+    @pytest.mark.quick
     def test_a_write_whose_reply_is_lost_is_applied_once(self, injector: Faults, c1: kv.Client) -> None:
         """The client retries, and its session recognizes the retry."""
         key = f"replies-{time.monotonic_ns()}"
@@ -197,6 +199,7 @@ class TestLinks:
         injector.heal()
         assert c1.get(key, timeout_s=PATIENT_S) == "".join(f"{number}," for number in range(6))
 
+    @pytest.mark.quick
     def test_duplicated_writes_are_applied_once(self, injector: Faults, c1: kv.Client) -> None:
         key = f"copies-{time.monotonic_ns()}"
         injector.duplicate(1.0, late_ms=(0, 30))
@@ -524,7 +527,7 @@ def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     return behind, ended
 
 
-@pytest.mark.long
+@pytest.mark.quick
 def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faults, c1: kv.Client) -> None:
     """The sender dies after answering, before its bytes are fetched. The follower must request a snapshot again."""
     behind, ended = left_behind(injector, c1)

@@ -20,7 +20,7 @@ from tests.support import error_cases
 from tests.support.cluster.world import FAST, PATIENCE_S, actors_of, eventually, kill_process, leader_of, row_of
 from tests.support.kv.contract import Elapse, StoreContract
 
-pytestmark = [pytest.mark.quick, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")

@@ -441,6 +441,7 @@ class TestCost:
         assert store.get("long") == b"x" * 1_000_000 + b"0123456789" * 20
 
 
+@pytest.mark.long
 class TestThreads:
     """No thread per waiting future, one sender per process and store."""
 
