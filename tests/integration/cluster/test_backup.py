@@ -48,9 +48,9 @@ CONFIG = kv.Config(raft=FAST)
 VALUE = "v" * 30_000
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="class")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
-    """A store of three members, shared by the tests that do not destroy their store."""
+    """A store of three members, which ends with its class of tests because even idle members take CPU time."""
     with (
         shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=CONFIG) as client,

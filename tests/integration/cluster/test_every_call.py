@@ -214,7 +214,7 @@ async def futures(store: Spy) -> None:
 @pytest.fixture(scope="module")
 def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
     with shutting_down("every") as name:
-        kv.start(name, data_dir=module_data_dir, config=CONFIG).close()
+        kv.start(name, members=1, data_dir=module_data_dir, config=CONFIG).close()
         yield name
 
 

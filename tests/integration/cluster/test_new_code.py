@@ -378,7 +378,7 @@ def test_an_older_class_restores_no_newer_backup_and_the_guides_steps_roll_back(
     assert group.query(b"") == b"1"
     group.shutdown(delete_data=True)
 
-    restore = partial(kv.admin.restore_snapshot, backup, group_name, data_dir=data_dir)
+    restore = partial(kv.admin.restore_snapshot, backup, group_name, members=1, data_dir=data_dir)
     with pytest.raises(raft_actors.BackupError, match=REFUSED):
         restore(state_machine=Shop)
     with restore(state_machine=VoucherShop) as group:

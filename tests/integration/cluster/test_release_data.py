@@ -28,7 +28,7 @@ def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("release", RELEASES)
 def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
     data = ReleaseData.unpack(release, tmp_path)
-    with shutting_down(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
+    with shutting_down(NAME), kv.start(NAME, members=1, data_dir=data_dir, storage_path=data.storage_path) as store:
         assert (store.began, store.get("log/leased")) == ("restored", None)
         guests.check(store)
         if release != "1.0.0":
@@ -42,6 +42,6 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_backup_is_restored(release: str, tmp_path: Path, group_name: str, data_dir: str) -> None:
     backup = str(ReleaseData.unpack(release, tmp_path).backup)
-    with kv.admin.restore_snapshot(backup, group_name, data_dir=data_dir) as store:
+    with kv.admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir) as store:
         check(store, "snapshot/")
         assert store.scan("log/") == {}
