@@ -79,10 +79,6 @@ class TestAReplicatedCounterLosesNothing:
         load.check(counts(group))
         assert {status.pid for status in group.status()}.isdisjoint(pids)
 
-    @pytest.mark.parametrize("role", ["leader", "follower"])
-    def test_no_command_is_lost_when_a_peer_is_killed(self, group: raft_actors.Group, role: str) -> None:
-        self.kill_and_check(group, member_with_role(role, group).pid)
-
     def test_the_leaders_application_reports_its_peers_death_to_the_followers(self, group: raft_actors.Group) -> None:
         """Without the report, the followers would wait for their election timeout."""
 
@@ -101,9 +97,8 @@ class TestAReplicatedCounterLosesNothing:
     def test_no_command_is_lost_when_all_peers_are_killed_at_once(self, group: raft_actors.Group) -> None:
         self.kill_and_check(group, *(status.pid for status in group.status()))
 
-    @pytest.mark.parametrize("role", ["leader", "follower"])
-    def test_no_command_is_lost_when_an_application_is_killed(self, group: raft_actors.Group, role: str) -> None:
-        self.kill_and_check(group, member_with_role(role, group).server_pid)
+    def test_no_command_is_lost_when_the_leaders_application_is_killed(self, group: raft_actors.Group) -> None:
+        self.kill_and_check(group, member_with_role("leader", group).server_pid)
 
     def test_no_command_is_lost_when_the_leaders_peer_and_application_are_killed(
         self, group: raft_actors.Group

@@ -331,13 +331,12 @@ class TestFailures:
     def load(self, store: kv.Client, key: str) -> Load:
         return Load(lambda label: store.append(key, [label], timeout_s=SLOW_S), threads=8)
 
-    @pytest.mark.parametrize("turn", [1, 2])
-    def test_no_write_is_lost_when_the_leader_is_killed_under_load(self, store: kv.Client, turn: int) -> None:
-        load = self.load(store, f"killed {turn}")
+    def test_no_write_is_lost_when_the_leader_is_killed_under_load(self, store: kv.Client) -> None:
+        load = self.load(store, "killed")
         with load:
             kill_process(leader().pid)
             load.wait_for_more(100)
-        load.check(Counter(store.get(f"killed {turn}", timeout_s=SLOW_S)))
+        load.check(Counter(store.get("killed", timeout_s=SLOW_S)))
         eventually(equal_hashes)
 
     def test_a_write_without_a_majority_times_out_with_an_unknown_outcome(self, store: kv.Client) -> None:

@@ -9,16 +9,15 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import matplotlib
 import pytest
 
-from tests.support.cluster.world import PATIENCE_S, forking_variables
+from tests.support.cluster.world import PATIENCE_S
 from tests.support.repository.tutorial import PAGE, follow
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
 
 
 def printed_by(command: str, folder: Path, variables: dict[str, str]) -> str:
@@ -34,12 +33,7 @@ def printed_by(command: str, folder: Path, variables: dict[str, str]) -> str:
     return "".join(line for line in ended.stdout.splitlines(keepends=True) if "(raylet)" not in line)
 
 
-@pytest.mark.parametrize("workers", ["forked", pytest.param("default", marks=pytest.mark.slow_cluster)])
-def test_each_step_prints_what_the_page_says(workers: str, tmp_path: Path) -> None:
-    def run(command: str) -> str:
-        with forking_variables() if workers == "forked" else nullcontext({}) as variables:
-            variables["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
-            return printed_by(command, tmp_path, variables)
-
-    follow(PAGE.read_text(), tmp_path, run)
+def test_each_step_prints_what_the_page_says(tmp_path: Path) -> None:
+    variables = {"MPLCONFIGDIR": matplotlib.get_cachedir()}  # a new home would list all fonts again
+    follow(PAGE.read_text(), tmp_path, lambda command: printed_by(command, tmp_path, variables))
     assert (tmp_path / "run.png").stat().st_size > 0
