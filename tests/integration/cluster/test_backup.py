@@ -287,6 +287,7 @@ class TestRecover:
                 finally:
                     ray.kill(old, no_restart=True)
 
+    @pytest.mark.slow_cluster
     def test_recover_asks_for_confirmation_and_completes_an_interrupted_recovery(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:

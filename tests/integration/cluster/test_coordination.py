@@ -138,6 +138,7 @@ class TestHolderFailures:
             assert [change.value for change in seen] == [0, 0, 1, 1, None]
             assert [change.version for change in seen] == sorted({change.version for change in seen})
 
+    @pytest.mark.slow_cluster
     def test_a_holder_keeps_its_leases_while_all_servers_are_suspended(self, store: kv.Client) -> None:
         """Log time stops while no server takes renewals. Only a holder that checks `alive` during the stall gives its
         lease up."""
@@ -180,6 +181,7 @@ class TestShutdown:
 
 
 class TestManyCallers:
+    @pytest.mark.slow_cluster
     def test_a_release_is_not_delayed_by_1500_waiters_of_a_semaphore(self, store: kv.Client) -> None:
         """Waiters must not use up the capacity that a release needs, or they would wait forever."""
 

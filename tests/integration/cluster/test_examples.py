@@ -22,6 +22,8 @@ EXAMPLES = sorted(
     set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, *PROGRAM_PAGES}
 )
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
+MANY_STARTS = ("outliving-the-cluster.md", "state-machine.md")
+"""These pages start seven stores. In CI, test_restoring.py and test_new_code.py test what they show."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
     "counter.py": "counted 6\n",
@@ -94,12 +96,18 @@ def test_each_step_of_the_readmes_experiment_can_be_a_script(tmp_path: Path, env
     assert (tmp_path / "sweep.png").stat().st_size > 10_000
 
 
-def test_the_quickstart_and_the_guide_print_what_they_say(tmp_path: Path, environment: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    "left_out", [pytest.param(MANY_STARTS, id="most pages"), pytest.param((), id="all", marks=pytest.mark.slow_cluster)]
+)
+def test_the_quickstart_and_the_guide_print_what_they_say(
+    left_out: tuple[str, ...], tmp_path: Path, environment: dict[str, str]
+) -> None:
     """In one process and on one store. Each page has globals of its own, so it has to import what it uses."""
-    pages = [
+    pages = [page for page in PAGES_ON_RAY if page.name not in left_out]
+    steps = [
         f"exec(compile({blocks(page, 'python')!r}, {page.name!r}, 'exec'), {{'__name__': '__main__'}})"
-        for page in PAGES_ON_RAY
+        for page in pages
     ]
     program = tmp_path / "guide.py"
-    program.write_text("\n".join([*pages, "from raft_actors import kv", "kv.shutdown('tutorial', delete_data=True)"]))
-    assert printed_by(program, environment) == "".join(blocks(page, "text") for page in PAGES_ON_RAY)
+    program.write_text("\n".join([*steps, "from raft_actors import kv", "kv.shutdown('tutorial', delete_data=True)"]))
+    assert printed_by(program, environment) == "".join(blocks(page, "text") for page in pages)

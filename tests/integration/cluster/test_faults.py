@@ -209,7 +209,7 @@ class TestLinks:
         assert c1.get(key, timeout_s=PATIENT_S) == "".join(f"{number}," for number in range(10))
         assert sum(row["duplicated"] for row in injector.counts()) > 0
 
-    @pytest.mark.long
+    @pytest.mark.slow_cluster
     def test_on_an_unreliable_network_four_calls_in_five_succeed(self, injector: Faults) -> None:
         """81 % should succeed. With 2,000 calls, chance alone leaves the range of 75 to 85 % once in 400,000 runs."""
 

@@ -120,6 +120,7 @@ class TestALostDisk:
                 stopped.resume()
         running.check(counted.counts())
 
+    @pytest.mark.slow_cluster
     def test_the_keeper_replaces_a_lost_member_after_replace_after_s(self, group_name: str, data_dir: str) -> None:
         with raft_actors.start(group_name, Tally, data_dir=data_dir, config=FAST, replace_after_s=5) as group:
             counted = Counted(group)
@@ -152,6 +153,7 @@ class TestALostDisk:
         eventually(lambda: shape(members) == VOTERS)
         assert aside.is_dir(), "the old directory was never added again, and not deleted either"
 
+    @pytest.mark.slow_cluster
     def test_the_suspended_process_of_a_replaced_member_changes_nothing_when_it_resumes(self, counted: Counted) -> None:
         name, members = counted.group.name, counted.members
         with load(counted) as running:

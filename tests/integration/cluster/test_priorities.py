@@ -18,7 +18,7 @@ import pytest
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY, run_scenario
 from tests.support.other_user import AS_NOBODY, NOBODY
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster]
 
 NICENESS_MAX = 19
 OURS = ("Keeper", "RayPeer", "KVServer", "RunRecorder", "FaultInjector", "NodeAgent", "DefaultHost")
@@ -43,7 +43,6 @@ def test_only_the_users_own_actor_gets_rays_niceness() -> None:
     assert saw["added"] == dict.fromkeys(OURS, 0) | users
 
 
-@pytest.mark.slow_cluster
 def test_a_store_asks_for_its_priority_only_while_a_node_lacks_the_setting(data_dir: str) -> None:
     saw = run_scenario("mixed_priorities.py", data_dir)
     ready, asked, low = "ready worker at 0", "request at 0", "ready worker at 15"

@@ -19,7 +19,7 @@ from raft_actors import kv
 from tests.support.cluster.bare_nodes import BareCluster, bare_cluster
 from tests.support.cluster.programs import Program, empty_store, kill_actors
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
 
 
 def number_in(line: str, position: int) -> int:
@@ -27,7 +27,6 @@ def number_in(line: str, position: int) -> int:
 
 
 @pytest.mark.usefixtures("ray_cluster")
-@pytest.mark.slow_cluster
 def test_the_batch_job_reads_no_finished_file_again_and_cleans_up(tmp_path: Path) -> None:
     program, texts, report = Program("batch_job.py", tmp_path), tmp_path / "texts", tmp_path / "report.json"
     first, after_kill = program.outputs
@@ -54,7 +53,6 @@ def test_the_batch_job_reads_no_finished_file_again_and_cleans_up(tmp_path: Path
 
 
 @pytest.mark.usefixtures("ray_cluster")
-@pytest.mark.slow_cluster
 def test_the_parameter_server_ends_with_the_same_weights(tmp_path: Path) -> None:
     program, weights = Program("parameter_server.py", tmp_path), tmp_path / "weights.npy"
     first, after_kill, _ = program.outputs
@@ -92,7 +90,6 @@ def test_each_transfer_is_made_once(tmp_path: Path) -> None:
         assert balances == first[-1] == after_kill[-1]
 
 
-@pytest.mark.slow_cluster
 @pytest.mark.parametrize(
     ("name", "store", "lines", "skipped_at", "finished"),
     [("batch_job.py", "batch", 4, (0, 1), 3), ("transfers.py", "bank", 3, (-2, 2), 30)],
@@ -121,7 +118,6 @@ def test_a_program_continues_on_a_new_cluster(
     assert printed[-1] == program.outputs[0][-1]
 
 
-@pytest.mark.slow_cluster
 def test_the_batch_job_continues_after_the_kill_of_a_driver_that_owns_its_cluster(tmp_path: Path) -> None:
     """As on the page: the next run starts another Ray cluster at once, and finds the store on the same disk."""
     program = Program("batch_job.py", tmp_path)
@@ -145,7 +141,6 @@ def test_the_batch_job_continues_after_the_kill_of_a_driver_that_owns_its_cluste
     assert (skipping, rest) in [(after_kill[0], after_kill[1:]), ("skipping 4 of 6 files", after_kill[2:])]
 
 
-@pytest.mark.slow_cluster
 @pytest.mark.usefixtures("ray_cluster")
 @pytest.mark.parametrize(("name", "store"), [("parameter_server.py", "training"), ("transfers.py", "bank")])
 def test_a_second_run_has_nothing_left_to_do(name: str, store: str, tmp_path: Path) -> None:

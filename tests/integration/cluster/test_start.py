@@ -224,6 +224,7 @@ class TestBesideAUsersOwnModules:
             self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.checker.verdict b'his'\n"
         )
 
+    @pytest.mark.slow_cluster
     def test_the_modules_do_not_clash_in_a_job_that_ships_both(self, running: str, script: Path) -> None:
         """Ray packs the folders that the links in our package lead to."""
         script.write_text(WITH_SHIPPED_MODULES)
@@ -353,6 +354,7 @@ class TestMembersThatCannotStart:
             raft_actors.start(group_name, machine, data_dir=data_dir, runtime_env=NO_FORKS, start_timeout_s=600.0)
         assert actors_of(group_name) == []
 
+    @pytest.mark.slow_cluster
     def test_start_reports_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:
         def named() -> bool:
             with pytest.raises(StartTimeout) as rejection:
