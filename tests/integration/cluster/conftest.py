@@ -25,7 +25,6 @@ from tests.support import process_threads
 from tests.support.cluster.world import (
     FOR_WORKERS,
     FORKED_AGENTS,
-    NO_STATISTICS,
     REPOSITORY,
     forkservers,
     shutting_down,
@@ -34,6 +33,12 @@ from tests.support.cluster.world import (
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 NO_MONITORS = {"no_monitor": True, "include_log_monitor": False}
 """Leaves out the autoscaler, and the process that scans the workers' log files ten times a second."""
+NO_STATISTICS = {
+    "RAY_enable_metrics_collection": "0",
+    "RAY_event_stats": "0",
+    "RAY_task_events_report_interval_ms": "0",
+}
+"""Stops Ray's processes from collecting what only a dashboard would read."""
 WORKER_PORTS = {"min_worker_port": 20_000 + secrets.randbelow(8_000), "max_worker_port": 32_767}
 """Gives workers their ports from a range, as `ray start` does. `ray.init` has no such argument, and lets the kernel
 choose. In one such session, Ray 2.61.0 stalled two of 1,600 workers' starts for 45 s or more. The

@@ -44,12 +44,6 @@ FOR_WORKERS: Final = Path(__file__).with_name("workers")
 """The folder of `sitecustomize.py`, for the PYTHONPATH of Ray's workers only."""
 FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
 """Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
-NO_STATISTICS: Final = {
-    "RAY_enable_metrics_collection": "0",
-    "RAY_event_stats": "0",
-    "RAY_task_events_report_interval_ms": "0",
-}
-"""Stops Ray's processes from collecting what only a dashboard would read."""
 NO_FORKS: Final = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": ""}}
 """The runtime environment of workers that must see `py_modules`. A fork keeps the import path of its server."""
 FAST: Final = raft_actors.RaftConfig(
@@ -112,11 +106,10 @@ def forking_variables() -> Iterator[dict[str, str]]:
         yield {
             "RAFT_ACTORS_TEST_FORKSERVERS": address,
             "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}",
-            # Without these two, each worker would have a runtime environment, and import Ray before it asks for a fork.
+            # Without these two, each worker would have a runtime environment, and so take longer to start.
             NICENESS_VARIABLE: "0",
             LOCAL_RAY_VARIABLE: "0",
             **FORKED_AGENTS,
-            **NO_STATISTICS,
         }
 
 
