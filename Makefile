@@ -90,7 +90,7 @@ clean: ## Delete build output, caches and the virtual environment.
 verify: lint ## Before a commit: lint, and the short tests that need no Ray.
 	$(PYTEST) -q -n 2 --tier=quick,default --lane=main,kv,cpu_only
 
-test: $(STAMP) ## Before a pull request: the quick tests, which cover every public call of the store, also on Ray. ## ARGS=--shuffle=7
+test: $(STAMP) ## Before a pull request: the quick tests, on a real Ray cluster too. ## ARGS=--shuffle=7
 	@$(call run-parts,quick quick-kv quick-on-ray)
 
 release-check: ## Before a release: the checks that are too slow for CI, in over two hours. ## PARTS='test-macos test-pickles'
