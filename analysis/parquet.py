@@ -11,6 +11,7 @@ from typing import IO, Any, Final
 
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from raft_actors.analysis.frame_builder import ARROW_TYPES, build_frame, typed
@@ -61,6 +62,8 @@ def read_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.Dat
     try:
         footer = pq.read_metadata(path)
         present = {footer.schema.column(number).path for number in range(footer.num_columns)}
+        if len(present) < footer.num_columns:
+            raise RunError(f"{path} has two columns with the same name{DAMAGED}")
         if missing := [name for name in frame.column_names if name not in present and name not in added_later]:
             raise RunError(f"{path} lacks the columns {missing}{DAMAGED}")
         with pq.ParquetFile(path, metadata=footer, read_dictionary=present & {*_name_columns(frame)}) as file:
@@ -73,9 +76,12 @@ def read_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.Dat
 
 def _validated(column: Column, values: Any, where: str) -> Any:
     """The values with the type of the column. Raises `RunError` for values that it cannot hold."""
+    if pa.types.is_floating(values.type) and (column.required or column.kind is not ColumnType.FLOAT):
+        values = pc.if_else(pc.is_nan(values), None, values)  # another tool may write NaN for a missing value
     if column.required and values.null_count:
         raise RunError(f"{where}: rows without a value in a required column{DAMAGED}")
     try:
+        values.validate(full=True)  # the reader does not check that text is UTF-8
         values = typed(column, values)
         if column.values and {*values.unique().to_pylist()} - {*column.values, None}:
             raise ValueError(f"only {', '.join(column.values)}")

@@ -446,6 +446,23 @@ class TestFramesAreCheckedWhenLoaded:
         with pytest.raises(RunError, match=text):
             load_run(run_path)
 
+    @pytest.mark.parametrize(
+        ("columns", "text"),
+        [
+            ([["a", "b", "c"]] * 2, "has two columns with the same name"),
+            ([[1.0, float("nan"), 2.0]], "op_id: rows without a value"),
+            ([pa.array([b"a", b"b", b"\xff"]).view(pa.string())], "op_id: values that are not of type string"),
+        ],
+    )
+    def test_a_parquet_file_that_pandas_would_not_write_is_named(self, tmp_path: Path, columns: Any, text: str) -> None:
+        close_run(write(tmp_path, {"ops": ROWS["ops"]}))
+        table = pq.read_table(tmp_path / "ops.parquet").drop_columns("op_id")
+        for values in columns:
+            table = table.append_column("op_id", pa.array(values))
+        pq.write_table(table, tmp_path / "ops.parquet")
+        with pytest.raises(RunError, match=text):
+            load_run(tmp_path)
+
     def test_a_parquet_file_that_is_cut_off_is_named(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run", {"ops": ROWS["ops"]})
         close_run(run_path)
