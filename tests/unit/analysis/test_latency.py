@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raft_actors.analysis import frame_from_rows, phases, plot_tails, rate, summary, write_comparison
 from raft_actors.analysis.stats.summary import quantiles_by
+from raft_actors.errors import ConfigError
 from tests.support.analysis.runs import points_of, run_of
 
 pytestmark = pytest.mark.quick
@@ -191,3 +192,10 @@ class TestTwoRuns:
         one, other = (run_of([op(n, invoke_ms=10 * n, latency_ms=ms) for n in range(1000)]) for ms in (5, 9))
         write_comparison(one, other, tmp_path / "page.html")
         assert "put: slower. The median went from 5 to 9 ms" in (tmp_path / "page.html").read_text()
+
+
+def test_a_summary_rejects_groups_that_are_named_like_one_of_its_measures() -> None:
+    ops = pd.DataFrame([{"rate": 200, "status": "ok", "t_invoke": 0, "t_return": 1_000_000, "latency_ms": 1.0}])
+    with pytest.raises(ConfigError, match=r"its own columns \['rate'\]: rename"):
+        summary(ops, by="rate")
+    assert summary(ops.rename(columns={"rate": "offered"}), by="offered")["offered"].tolist() == [200]
