@@ -191,14 +191,12 @@ def run_demo(
             workers = [
                 DemoClient(
                     number=number,
-                    store=kv.connect(name, label=f"client-{number}", connect_timeout_s=STALL_S),
+                    store=_connect_warm(name, f"client-{number}"),
                     words=words,
                     rng=random.Random(seed * 1000 + number),
                 )
                 for number in range(clients)
             ]
-            with _connect(name) as store:  # the clients share a connection, whose start would count as their latency
-                store.put("demo/connected", True)
             recorder = find_actor(recorder_name(name))
             run_path, run_ns = results_of([recorder.directory.remote(), recorder.now_ns.remote()])
             say(f"The run is recorded in {run_path}")
@@ -225,6 +223,15 @@ def run_demo(
 def _connect(name: str) -> kv.Client:
     """Returns a patient client. The analysis checks its operations, but leaves them out of the latencies."""
     return kv.connect(name, label=SETUP_CLIENT, timeout_s=STALL_S, connect_timeout_s=STALL_S)
+
+
+def _connect_warm(name: str, label: str) -> kv.Client:
+    """Returns a client that has found the leader, or that search would be the tail of the time without a fault."""
+    store = kv.connect(name, label=label, connect_timeout_s=STALL_S)
+    store._calls.shared.get()  # opens the label's connection, which the next client shares
+    with kv.Client(name, label=label, faults=True, timeout_s=STALL_S) as unrecorded:
+        unrecorded.delete("demo/absent")
+    return store
 
 
 def _survive_more_failures(name: str, members: int, data_dir: str) -> list[DemoOutcome]:

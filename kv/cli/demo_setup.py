@@ -254,7 +254,7 @@ KEYS: Final = 64
 BATCH_KEYS: Final = PARTS_MAX
 """Keys in one call. A run lists no more keys of a call, so its check would not cover a larger batch."""
 
-CLIENT_RATE: Final = 15.0
+CLIENT_RATE: Final = 10.0
 """Operations per second of each client: few enough that the latencies show the faults, and not a busy processor."""
 
 
