@@ -47,9 +47,13 @@ class _Constraints:
         self._grace_until_ms = math.inf
         self._is_exempt: bool | None = None
         """None while either write class would do."""
+        self._admitted: tuple[int, int, bool, bool] | None = None
 
     def admit(self, operation: Operation) -> bool:
         """Returns whether the operation may join the batch, and if so, adds its own constraints."""
+        needs = operation.deadline_ms, operation.timeout_ms, operation.is_exempt, operation.was_held_back
+        if needs == self._admitted:  # as for most operations of a burst
+            return True
         grace_ms = max(HELD_GRACE_MS if operation.was_held_back else GRACE_MS, operation.timeout_ms // GRACE_SHARE)
         grace_until_ms = min(self._grace_until_ms, operation.deadline_ms + grace_ms)
         last_deadline_ms = max(self._last_deadline_ms, operation.deadline_ms)
@@ -61,6 +65,7 @@ class _Constraints:
                 return False
             self._is_exempt = operation.is_exempt
         self._last_deadline_ms, self._grace_until_ms = last_deadline_ms, grace_until_ms
+        self._admitted = needs
         return True
 
 
