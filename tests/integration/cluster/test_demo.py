@@ -57,9 +57,10 @@ def run_demo(directory: Path, *options: str) -> str:
     return done.stdout
 
 
-def test_the_start_and_the_run_are_each_reported_once(output: str, directory: Path) -> None:
+def test_the_start_the_run_and_the_report_are_each_named_once(output: str, directory: Path) -> None:
     assert re.findall(r"created|resumed|restored", output) == ["created"]
-    assert output.count(str(directory / "runs")) == 1
+    before_paths = re.findall(rf"(.*) {re.escape(str(directory / 'runs'))}", output)
+    assert before_paths == ["The run is recorded in", "Report:"]
 
 
 def test_the_demo_ends_on_one_screen_with_the_cost_of_each_fault(output: str) -> None:

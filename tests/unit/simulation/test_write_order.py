@@ -36,7 +36,8 @@ def test_a_lease_is_renewed_while_writes_with_that_lease_are_held_back(sim: Simu
     store.put("owner", "writer", lease=lease)
     sim.faults.delay((300, 300), src="writer")
     began_s = sim.now_s
-    pairs = [(store.aio.put("a", 0, lease=lease), store.aio.delete("a")) for _ in range(15)]
+    # With such different timeouts, each write needs a batch of its own.
+    pairs = [(store.aio.put("a", 0, lease=lease), store.aio.delete("a", timeout_s=600)) for _ in range(15)]
     sim.gather(*(write for pair in pairs for write in pair))
     assert sim.now_s - began_s > 8
     assert store.get("owner") == "writer"
