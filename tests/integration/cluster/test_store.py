@@ -325,6 +325,22 @@ def _linked_count(store: kv.Client) -> int:
     return sum(server.link is not None and not server.link.ended.done() for server in servers._servers.values())
 
 
+@pytest.mark.long
+class TestThreads:
+    """No thread per waiting future, one sender per process and store.
+
+    This class precedes the store's restart, after which a client can take a minute to connect to an unused follower.
+    """
+
+    def test_a_thousand_waiting_futures_need_no_thread(self, store: kv.Client) -> None:
+        store.get("x")
+        eventually(lambda: _linked_count(store) == 3)  # connecting after a start or a kill may add a thread
+        before = threading.active_count()
+        futures = [store.submit_put(f"many {number}", number) for number in range(1000)]
+        assert threading.active_count() <= before
+        assert len({future.result(SLOW_S) for future in futures}) == 1000
+
+
 class TestFailures:
     """Processes killed or stopped at any moment lose no acknowledged write, and none happens twice."""
 
@@ -438,19 +454,6 @@ class TestCost:
         to_nothing, to_a_megabyte = written_by_twenty_appends("short"), written_by_twenty_appends("long")
         assert 0 < to_a_megabyte < 3 * to_nothing
         assert store.get("long") == b"x" * 1_000_000 + b"0123456789" * 20
-
-
-@pytest.mark.long
-class TestThreads:
-    """No thread per waiting future, one sender per process and store."""
-
-    def test_a_thousand_waiting_futures_need_no_thread(self, store: kv.Client) -> None:
-        store.get("x")
-        eventually(lambda: _linked_count(store) == 3)  # connecting after a start or a kill may add a thread
-        before = threading.active_count()
-        futures = [store.submit_put(f"many {number}", number) for number in range(1000)]
-        assert threading.active_count() <= before
-        assert len({future.result(SLOW_S) for future in futures}) == 1000
 
 
 class TestUsersCode:
