@@ -39,8 +39,9 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
         check(store, "log/")
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
 def test_a_backup_is_restored(release: str, tmp_path: Path, group_name: str, data_dir: str) -> None:
+    """tests/unit/kv/test_release_data.py reads the backups of all releases, and compares their state hashes."""
     backup = str(ReleaseData.unpack(release, tmp_path).backup)
     with kv.admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir) as store:
         check(store, "snapshot/")
