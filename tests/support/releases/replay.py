@@ -60,10 +60,10 @@ class History:
 def histories(data: ReleaseData) -> dict[str, History]:
     """Returns those of the backup, the directory and the copy: its end, that end by way of an older snapshot, and each
     of its points. Opening the directory writes to it."""
-    return {"backup": _of_backup(data), "directory": _of_directory(data), **complete(_of_copy(data))}
+    return {"backup": history_of_backup(data), "directory": _of_directory(data), **complete(_of_copy(data))}
 
 
-def _of_backup(data: ReleaseData) -> History:
+def history_of_backup(data: ReleaseData) -> History:
     with closing(BackupReader(str(data.backup))) as reader:
         return History(reader.snapshot_header.genesis, list(reader.chunks()), ())
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from raft_actors import kv
@@ -14,7 +13,7 @@ from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.server.key_records import HEAD
 from tests.support.kv.waiters import LONG_S
 from tests.support.releases import RELEASES, ReleaseData
-from tests.support.releases.replay import content_of, histories
+from tests.support.releases.replay import content_of, history_of_backup
 
 
 class Heir:
@@ -30,14 +29,14 @@ class Heir:
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES)
 def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path: Path, kv_store: kv.Client) -> None:
-    for block in content_of(histories(ReleaseData.unpack(release, tmp_path))["backup"]).blocks:
+    for block in content_of(history_of_backup(ReleaseData.unpack(release, tmp_path))).blocks:
         for key, record in zip(block.keys, block.records, strict=True):
             if key.startswith(b".durable/"):
                 unreserved(kv_store).put(key.decode(), kv.types.Encoded(record[HEAD.size :]))
 
     def read(key: str) -> dict[str, Any]:
         state = kv.read_durable(kv_store, key)
-        return state | {"replay": list(state.get("replay", ()))}  # NumPy compares the arrays of a list, not of a deque
+        return state | {"replay": [array.tolist() for array in state.get("replay", ())]}
 
     states = [state for state in kv.list_durable(kv_store) if not state.key.startswith(ENTITIES)]
     assert states
@@ -47,4 +46,4 @@ def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path:
         heirs = kv.entities(kv.durable(type(state.class_name, (Heir,), {})), state.key)
         heirs["heir"].keep.remote("word " * 500).result(LONG_S)
         assert kv_store.get(ActorKeys(target).manifest)["format"] == 6
-        np.testing.assert_equal(read(target), read(state.key) | {"text": "word " * 500})
+        assert read(target) == read(state.key) | {"text": "word " * 500}

@@ -9,6 +9,7 @@ import json
 import mmap
 import pickle
 import types
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -93,12 +94,14 @@ def test_pandas_separates_the_frames_that_release_1_1_0_has_saved(store: kv.Clie
     """The state has the variables of each case in a list. Release 1.1.0 has also loaded it, and saved it again."""
     stored = json.loads(Path(__file__).with_name("frames_of_1.1.0.json").read_text())
     unreserved(store).put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
-    for number, case in enumerate(SAVED_BY_ANY_RELEASE):
-        make, *writes = case.split(" => ")
-        executed(make, MODULES, plain := {})
-        for write in writes:
-            seen = box().run(lambda self, write=write, at=number: executed(write, MODULES, self.kept()[at]))
-            assert seen == executed(write, MODULES, plain), case
+    makes, *rounds = zip_longest(*(case.split(" => ") for case in SAVED_BY_ANY_RELEASE), fillvalue="pass")
+
+    def execute_each(codes: tuple[str, ...], variables: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return [executed(code, MODULES, names) for code, names in zip(codes, variables, strict=True)]
+
+    execute_each(makes, plain := [{} for _ in makes])
+    for writes in rounds:
+        assert box().run(lambda self, writes=writes: execute_each(writes, self.kept())) == execute_each(writes, plain)
 
 
 def test_the_blocks_of_an_unknown_pandas_get_copies(monkeypatch: pytest.MonkeyPatch) -> None:
