@@ -8,42 +8,30 @@ import sqlite3
 import subprocess
 import sys
 import time
-import uuid
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
 from raft_actors.kv.testing import InvalidArgument, assert_deterministic
+from tests.support.faulty_machines import (
+    CopiesLate,
+    Exits,
+    KeepsAGlobal,
+    Names,
+    NeedsUniqueIndexes,
+    OnSqlite,
+    QueryAdds,
+    QueryCounts,
+    ReturnsText,
+    SnapshotEmpties,
+    TrustsBoundaries,
+    drawn_at_import,
+)
 
 pytestmark = pytest.mark.long
 
 COMMANDS = [b"ann", b"bob", b"cy"]
-DRAWN_AT_IMPORT = uuid.uuid4()
 IN_50_YEARS, BEFORE_20_YEARS = (datetime.now(UTC) + timedelta(days=365 * years) for years in (50, -20))
-
-
-class Names:
-    """Correct, although no two of its snapshots have the same bytes."""
-
-    def __init__(self):
-        self.names = set()
-
-    def apply(self, index, command):
-        self.names.add(command)
-        return b"%d" % len(self.names)
-
-    def query(self, request):
-        return {b"": b" ".join(sorted(self.names))}[request]
-
-    def snapshot(self):
-        return iter([os.urandom(8), pickle.dumps(self.names)])
-
-    def restore(self, chunks):
-        self.names = pickle.loads(b"".join(chunks)[8:])
-
-
-def drawn_at_import(_):
-    return DRAWN_AT_IMPORT
 
 
 def test_a_correct_class_passes_although_its_snapshots_differ_and_a_query_raises():
@@ -138,78 +126,6 @@ def test_a_class_passes_if_it_reads_and_stores_the_clock_but_no_answer_depends_o
             vars(self).update(pickle.loads(b"".join(chunks)))
 
     assert_deterministic(Stamps, COMMANDS)
-
-
-class QueryAdds(Names):
-    def query(self, request):
-        self.names.add(request)
-        return b""
-
-
-class QueryCounts(Names):
-    count = 0
-
-    def query(self, request):
-        self.count += 1
-        return b"%d" % self.count
-
-
-class SnapshotEmpties(Names):
-    def snapshot(self):
-        yield from super().snapshot()
-        self.names.clear()
-
-
-class CopiesLate(Names):
-    def snapshot(self):
-        yield bytes(8)
-        yield pickle.dumps(self.names)
-
-
-class KeepsAGlobal(Names):
-    names = set()  # noqa: RUF012 - the planted fault
-
-    def __init__(self):
-        pass
-
-    def restore(self, chunks):
-        pass
-
-
-class TrustsBoundaries(Names):
-    def restore(self, chunks):
-        self.names = pickle.loads(list(chunks)[1])
-
-
-class ReturnsText(Names):
-    def query(self, request):
-        return "text"
-
-
-class Exits(Names):
-    def apply(self, index, command):
-        os._exit(0)
-
-
-class NeedsUniqueIndexes(Names):
-    last_index = 0
-
-    def apply(self, index, command):
-        assert index > self.last_index
-        self.last_index = index
-        return super().apply(index, command)
-
-
-class OnSqlite(Names):
-    check_same_thread = True
-
-    def __init__(self):
-        super().__init__()
-        self.db = sqlite3.connect(":memory:", check_same_thread=self.check_same_thread)
-
-    def apply(self, index, command):
-        self.db.execute("SELECT 1")
-        return super().apply(index, command)
 
 
 @pytest.mark.parametrize(
