@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 import json
 import os
 import shutil
@@ -159,6 +160,19 @@ def judge_sample() -> dict[str, int]:
     return counts
 
 
+@pytest.fixture(scope="module")
+def cached_plan() -> None:
+    """Lists the corruptions before a bug is planted. They stay cached, so the garbage collector need not walk them."""
+    gc.collect()
+    gc.disable()
+    try:
+        damage._plan(0)
+        gc.freeze()
+    finally:
+        gc.enable()
+
+
+@pytest.mark.usefixtures("cached_plan")
 @pytest.mark.long
 class TestDamage:
     def test_the_log_is_as_large_as_promised_and_every_bit_of_it_is_flipped(self) -> None:
@@ -192,21 +206,18 @@ class TestDamage:
     def test_a_planted_recovery_bug_is_found(
         self, name: str, planted: Callable[..., Any], found: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        damage._plan(0)
         monkeypatch.setattr(recovery, name, planted)
         with pytest.raises(Found) as caught:
             judge_sample()
         assert caught.value.rule in (found, "changed data")
 
     def test_a_rejection_that_does_not_locate_the_damage_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        damage._plan(0)
         vague = LogDamaged("something is damaged; run `raft-kv member replace`", file="/data/x", offset=0, index=0)
         monkeypatch.setattr(recovery, "damaged", lambda *_: vague)
         with pytest.raises(Found, match="imprecise rejection"):
             judge_sample()
 
     def test_a_rejection_that_changes_something_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        damage._plan(0)
         monkeypatch.setattr(recovery, "_chain_of", lambda directory, *_: tidy_up(directory))
         with pytest.raises(Found, match="a rejection changed something"):
             judge_sample()
