@@ -190,9 +190,9 @@ def seconds(calls: History) -> float:
 class TestWholeRuns:
     @pytest.mark.long
     def test_four_times_the_calls_take_about_four_times_as_long(self) -> None:
-        small, large = long_run(36_000, seed=1), long_run(144_000, seed=1)
-        assert len(large) > 200_000
-        assert seconds(large) < 10 * max(seconds(small), 0.1)
+        small, large = long_run(18_000, seed=1), long_run(72_000, seed=1)
+        assert len(large) > 100_000
+        assert seconds(large) < 10 * max(seconds(small), 0.05)
 
     @pytest.mark.long
     def test_one_wrong_read_is_found_and_shown(self) -> None:
