@@ -8,6 +8,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Generator, Iterator
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -101,6 +102,22 @@ def forbid_ray_init(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
         raise AssertionError("this test starts Ray: pass a fake instead, or mark it with pytest.mark.cluster")
 
     monkeypatch.setattr(ray, "init", reject)
+
+
+@pytest.fixture
+def without_pixels(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pages build their figures, but do not render them, which is most of a page's cost."""
+    monkeypatch.setattr("raft_actors.analysis.plots.page._png", lambda _: b"")
+
+
+@pytest.fixture
+def without_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For the tests of a page's sentences and tables. Other tests draw each figure, alone and in whole pages."""
+    from raft_actors.analysis.plots import report
+
+    for name in [name for name in vars(report) if name.startswith("plot_") or name in ("overview", "resources")]:
+        monkeypatch.setattr(report, name, lambda *_, **__: SimpleNamespace(figure=None))
+    monkeypatch.setattr(report, "picture", lambda *_, **__: "")
 
 
 @pytest.fixture(scope="session")

@@ -43,6 +43,7 @@ def bench(words: str, tmp_path: Path, exit_code: int = 0) -> tuple[list[dict[str
     return json.loads(result.stdout), analysis.load_run(path), (path / "report.html").read_text()
 
 
+@pytest.mark.usefixtures("without_pixels")
 def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: Path) -> None:
     (calm, lost), run, report = bench("--drop 0,1 --seconds 1 --members 1", tmp_path)
     assert (calm["drop"], calm["count"], calm["p50_ms"] > 0) == (0, 50, True)
@@ -80,6 +81,7 @@ def test_rates_and_delays_are_swept_together_on_a_store_with_the_given_setting(t
     assert f"<code>raft-kv bench {words}</code>" in report
 
 
+@pytest.mark.usefixtures("without_pixels")
 def test_each_killed_leader_has_its_election_and_its_gap(tmp_path: Path) -> None:
     rows, run, report = bench("--kill-leader 2 --rate 20", tmp_path)
     assert [(row["measure"], row["count"]) for row in rows] == [("elect_ms", 2), ("gap_ms", 2)]

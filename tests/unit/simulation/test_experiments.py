@@ -147,6 +147,7 @@ class TestOutagesShow:
                     store.put("k", 1)
         assert was_anything_slow(sim.run)[0].tone == "good"
 
+    @pytest.mark.usefixtures("without_figures")
     def test_a_comparison_names_the_outage_that_has_raised_the_tail(self, tmp_path: Path) -> None:
         with loaded(record_dir=str(tmp_path)) as calm:
             calm.sleep(4)

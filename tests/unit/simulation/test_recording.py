@@ -184,10 +184,8 @@ class TestAnalysis:
         else:
             assert result
 
-    def test_every_command_takes_the_run_and_names_the_seed(
-        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(Figure, "savefig", lambda *_, **__: None)  # the pixels would take most of the time
+    @pytest.mark.usefixtures("without_pixels")
+    def test_every_command_takes_the_run_and_names_the_seed(self, tmp_path: Path) -> None:
         with raft_actors.simulate(1, seed=7, record_dir=str(tmp_path)) as sim:
             sim.connect().put("k", 1)
         path = str(sim.run.path)

@@ -929,6 +929,7 @@ def test_a_host_reports_its_status_and_metrics_while_the_plan_names_it(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("without_figures")
 def test_the_report_has_one_line_with_the_last_counts_of_a_collection(
     world: World, store: kv.Client, tmp_path: Path, loop: asyncio.AbstractEventLoop
 ) -> None:
