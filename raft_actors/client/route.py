@@ -296,6 +296,8 @@ class ServerPace:
         The wait follows the median. The members lose calls too, and the few answers that this delays would dominate a
         mean and a deviation. A new leader has no median yet, so `usual_ms`, the mean of all servers, stands in for it.
         """
+        if call.kind is OperationKind.FLUSH:  # it waits for the bucket
+            return None
         times, repeat_count = self._times[call.kind], self._repeat_counts[call.kind in LOCAL_READS]
         repeats_max = HEAVY_LOSS_REPEATS_MAX if len(self._missing) > HEAVY_LOSS_COUNT else REPEATS_MAX
         if repeat_count >= repeats_max or self.is_busy:

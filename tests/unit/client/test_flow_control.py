@@ -135,6 +135,12 @@ class TestQuickRepeats:
             rig.pass_time(5)
         assert len(submits(rig)) == 1 + REPEATS_MAX
 
+    def test_a_flush_waits_for_its_bucket_without_quick_repeats(self) -> None:
+        rig = after_an_overtaken_write()
+        rig._begin(OperationKind.FLUSH, b"", 5_000)
+        rig.pass_time(SOON_MS)
+        assert len(rig.calls) == 1
+
     def test_heavy_loss_allows_more_repeats(self) -> None:
         rig = after_an_overtaken_write()
         for _ in range(HEAVY_LOSS_COUNT):
