@@ -447,7 +447,7 @@ def _calls(row: Mapping[str, Any], keys: KeyIndex) -> Iterator[Call]:
 
 
 def _calls_of_delete_prefix(row: Mapping[str, Any], keys: KeyIndex, call: Callable[..., Call]) -> Iterator[Call]:
-    """Yields a delete for each key in the range of one `delete_prefix` request, called a step.
+    """Yields a delete for each key that a step of `delete_prefix` covers. A step is a single request to the store.
 
     The first step deletes all its keys. A later step keeps a key whose version is above `newest`, because that key was
     written after the first step. A key's version may be unknown, so a later step also gets deletes of unknown outcome.
