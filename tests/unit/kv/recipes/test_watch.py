@@ -19,6 +19,7 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 from unittest.mock import Mock
+from unittest import mock
 
 import pytest
 
@@ -628,9 +629,12 @@ class TestManyWatchers:
             return trace
 
         async def main(store: kv.Client) -> int:
-            waits = [asyncio.ensure_future(store.aio.wait_for(f"k/{number}")) for number in range(count)]
-            while len(watch_hub.hub_of(store._calls.shared.get())._readers.current) < count:
-                await asyncio.sleep(0.01)
+            # A waiter that is still subscribing would find its value by a read, which costs the hub next to nothing.
+            original = watch._ValueWait._receive
+            with mock.patch.object(watch._ValueWait, "_receive", autospec=True, side_effect=original) as receive:
+                waits = [asyncio.ensure_future(store.aio.wait_for(f"k/{number}")) for number in range(count)]
+                while receive.call_count < count:
+                    await asyncio.sleep(0.01)
             before = next(lines)
             for number, wait in enumerate(waits):
                 await store.aio.put(f"k/{number}", number)
