@@ -40,7 +40,7 @@ from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.sender import SENT, GroupClient, Observe
-from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
+from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient, sender_stalled
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.errors import ClientClosed, RaftActorsError
@@ -415,7 +415,10 @@ class ThreadWaiter(Waiter):
         future, keep_until_s = self.calls.submit_direct(request, timeout_s), self.calls.now_s() + KEEP_CPU_IN_CALL_S
         future.attempt(KEEP_CPU_IN_CALL_S)  # on the fast path, this thread sends the request itself
         if not self._ends_within(future, self.calls.left_s(keep_until_s)):
-            await self.result(future, self.calls.now_s() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
+            try:
+                await self.result(future, self.calls.now_s() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
+            except Late:
+                raise sender_stalled() from None
         return future.result()
 
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:

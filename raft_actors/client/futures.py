@@ -298,8 +298,8 @@ class DecodedFuture(Future[T], Generic[T]):
 
     def _outcome(self, timeout_s: float | None) -> tuple[T] | BaseException:
         """Waits for the operation. Returns the decoded result in a tuple, or the exception."""
-        if self._state != FINISHED:
-            self._wait(timeout_s)
+        if self._state != FINISHED and not self.wait(timeout_s):
+            raise TimeoutError
         if self._exception is not None:
             return self._exception
         if (decode := self._decode) is not None:  # if two threads both decode, they get equal values
@@ -311,7 +311,8 @@ class DecodedFuture(Future[T], Generic[T]):
         assert self._decoded is not None, "nothing was decoded, though the decoder is gone"
         return self._decoded
 
-    def _wait(self, timeout_s: float | None) -> None:
+    def wait(self, timeout_s: float | None) -> bool:
+        """Waits for the operation, and returns whether it has ended."""
         if self._callbacks.is_of_the_parent:  # the sender thread exists only in the parent
             raise UnsupportedEnvironment(
                 "the operation was begun before this process was forked, and only the parent process receives its "
@@ -325,8 +326,7 @@ class DecodedFuture(Future[T], Generic[T]):
         # The lock is held, so this second `acquire` waits until `deliver` releases it.
         if self._state != FINISHED and not self._callbacks.runtime.acquire(wakeup, timeout_s):
             wakeups.remove(wakeup)
-            if self._state != FINISHED:
-                raise TimeoutError
+        return self._state == FINISHED
 
 
 ITERATION_BYTES_MAX: Final = 256 * 1024

@@ -30,14 +30,23 @@ from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.sender import GroupClient, Observe
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.clock import REAL, ClientRuntime
-from raft_actors.errors import ClientClosed, OperationError
+from raft_actors.errors import ClientClosed, OperationError, Timeout
 from raft_actors.network.actors import DIRECT
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
 
 WAIT_GRACE_S: Final = 5.0
-"""Seconds that a blocking call waits beyond its operation's timeout. Only a bug in this library lets them run out."""
+"""Seconds that a blocking call waits beyond its operation's timeout for the sender thread to report the outcome."""
+
+
+def sender_stalled() -> Timeout:
+    """The error of a blocking call whose `WAIT_GRACE_S` has run out."""
+    return Timeout(
+        "the call timed out while this process was paused or too busy to run the client's thread, so a write may have "
+        "happened or not, and may still happen: repeat a write only with a condition, and raise timeout_s",
+        outcome="unknown",
+    )
 
 
 @dataclass(slots=True)
@@ -195,7 +204,9 @@ class Requester:
         future = self.submit_direct(request, timeout_s)
         try:
             future.attempt(math.inf)
-            return future.result(WAIT_GRACE_S + finite_s(self.resolve_s(timeout_s)))
+            if not future.done() and not future.wait(WAIT_GRACE_S + finite_s(self.resolve_s(timeout_s))):
+                raise sender_stalled()
+            return future.result()
         finally:
             del future  # or it would form a cycle with the traceback of its error
 

@@ -133,6 +133,23 @@ class TestCalls:
         assert isinstance(timeout.value, TimeoutError)
         assert timeout.value.outcome == "unknown"
 
+    @pytest.mark.parametrize("is_ray_task", [False, True])
+    @pytest.mark.parametrize("call", [lambda store: store.put("a", 1), lambda store: store.counter("n").add(1)])
+    def test_a_call_has_an_outcome_although_the_sender_thread_is_stalled(
+        self, servers: FakeServers, monkeypatch: pytest.MonkeyPatch, call: Callable[[Client], object], is_ray_task: bool
+    ) -> None:
+        monkeypatch.setattr(shared_client, "WAIT_GRACE_S", 0)
+        monkeypatch.setattr("raft_actors.kv.calls.WAIT_GRACE_S", 0)
+        monkeypatch.setattr("raft_actors.kv.calls.Calls.can_release_cpu", lambda _: is_ray_task)
+        monkeypatch.setattr("raft_actors.kv.calls.Calls.release_cpu", lambda *_: None)
+        resumed, run_once = threading.Event(), GroupClient._run_once
+        monkeypatch.setattr(GroupClient, "_run_once", lambda self: resumed.wait(LONG_S) and run_once(self))
+        with Client("test", timeout_s=0.05, make_client=lambda: GroupClient("test", servers)) as store:
+            with pytest.raises(Timeout, match="this process was paused") as timeout:
+                call(store)
+            resumed.set()
+        assert timeout.value.outcome == "unknown"
+
 
 class TestSubmitCalls:
     def test_every_blocking_call_has_a_submit_form(self, store: Client) -> None:
