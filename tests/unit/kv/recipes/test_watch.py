@@ -18,8 +18,7 @@ from contextlib import ExitStack, closing
 from itertools import islice
 from types import FrameType
 from typing import Any
-from unittest.mock import Mock
-from unittest import mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -631,7 +630,7 @@ class TestManyWatchers:
         async def main(store: kv.Client) -> int:
             # A waiter that is still subscribing would find its value by a read, which costs the hub next to nothing.
             original = watch._ValueWait._receive
-            with mock.patch.object(watch._ValueWait, "_receive", autospec=True, side_effect=original) as receive:
+            with patch.object(watch._ValueWait, "_receive", autospec=True, side_effect=original) as receive:
                 waits = [asyncio.ensure_future(store.aio.wait_for(f"k/{number}")) for number in range(count)]
                 while receive.call_count < count:
                     await asyncio.sleep(0.01)
