@@ -84,7 +84,7 @@ def with_point(decision: Decision, options: GroupOptions, bucket: Bucket, plan: 
     if not decision.is_new:
         require_same_origin(options, origin_in(source.genesis.configuration))
     written = format_time(found.written_us(point))
-    warnings = (*plan.warnings, f"restored from {found.uri}: the point {point.name}, written at {written}")
+    warnings = (*plan.warnings, f"restoring from {found.uri}: the point {point.name}, written at {written}")
     return replace(decision, action=Action.RESTORE, members=len(source.slots), warnings=warnings)
 
 

@@ -52,7 +52,7 @@ class TestARestore:
         start = site.start()
         assert (bool(start.restored), start.is_pending, site.owner_of_the_directory()) == (True, True, 2)
         assert site.holds().last.index == len(site.old.history.entries) + 1
-        assert "restored from memory://archive: the point 1-7-" in start.warnings[0]
+        assert "restoring from memory://archive: the point 1-7-" in start.warnings[0]
         before = site.holds()
         site.path.now_s += DEAD_S
         assert not site.start("another keeper").restored
