@@ -95,8 +95,9 @@ class SyncHookOnALoop(SyncHook):
 every_hook = pytest.mark.parametrize("cls", [SyncHook, AsyncHook, SyncHookOnALoop])
 
 
-def sessions_of(cls: type, timeout_s: float = LONG_S) -> kv.types.Entities:
-    return kv.entities(kv.durable(timeout_s=timeout_s)(type("Session", (cls,), {})), "sessions", hosts=1, live_max=1)
+def sessions_of(cls: type, timeout_s: float = LONG_S, live_max: int = 1) -> kv.types.Entities:
+    session = kv.durable(timeout_s=timeout_s)(type("Session", (cls,), {}))
+    return kv.entities(session, "sessions", hosts=1, live_max=live_max)
 
 
 def get(answer: Any) -> Any:
@@ -162,7 +163,7 @@ def test_a_hook_that_hangs_delays_only_its_own_entity(cls: type, caplog: pytest.
 
 @pytest.mark.parametrize("user", ["ann", "slow"], ids=["in the method", "in __init__"])
 def test_a_call_that_is_open_at_a_stop_commits_nothing(user: str, store: kv.Client) -> None:
-    sessions = sessions_of(SyncHook)
+    sessions = sessions_of(SyncHook, live_max=2)  # Eve's eviction would open the gate before the stop
     IN_HOOK.append(lambda _: GATE.set())
     get(sessions["eve"].add.remote())  # so that a hook opens the gate in any case
     paying = sessions[user].pay_after_gate.remote()
