@@ -137,6 +137,11 @@ TAIL_PARTS_SHOWN: Final = 3
 FAULTS_SHOWN: Final = 20
 CHECK_S: Final = 30.0
 """Time budget of the whole linearizability check. The write numbers decide most runs in a few seconds."""
+VERDICTS: Final = {
+    Judgement.OK: "The history is linearizable: one sequential order of the operations explains all results.",
+    Judgement.ILLEGAL: "NOT LINEARIZABLE: no sequential order of the operations explains all results.",
+    Judgement.UNKNOWN: "The check could not decide whether the history is linearizable. The report says why.",
+}
 
 
 def run_demo(
@@ -345,14 +350,12 @@ def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
         analysis.write_report(run, verdict, report)
     except ImportError as missing:
         return [f"{missing} Then run: raft-analysis report {path}"], True
-    from raft_actors.analysis.answers import HISTORY  # it needs pandas
-
     latencies = analysis.summary(run, "fault", include_failed=True)
     lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
     if latencies["warning"].notna().any():
         lines.append("This machine was busy, which has raised these latencies. The report has the evidence.")
     lines += ["", "The tail (the slowest 1 %): its mean latency, and what that was made of", *_tail_lines(run)]
-    lines += ["", *_failover_lines(run), HISTORY[verdict.judgement], *verdict.limits]
+    lines += ["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]
     return lines, verdict.judgement is not Judgement.ILLEGAL
 
 

@@ -130,7 +130,7 @@ def test_dropped_calls_and_a_killed_leader_lose_nothing(output: str, directory: 
     assert "NaN" not in output
 
     (path,) = (directory / "runs").iterdir()
-    assert "linearizable: one order of the operations explains all results" in output
+    assert "linearizable: one sequential order of the operations explains all results" in output
     assert f"Report: {path / 'report.html'}" in output
     assert (path / "report.html").stat().st_size > 50_000
     run = analysis.load_run(path)
