@@ -418,7 +418,7 @@ class ThreadWaiter(Waiter):
             try:
                 await self.result(future, self.calls.now_s() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
             except Late:
-                raise sender_stalled() from None
+                raise sender_stalled(request) from None
         return future.result()
 
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:

@@ -40,13 +40,13 @@ WAIT_GRACE_S: Final = 5.0
 """Seconds that a blocking call waits beyond its operation's timeout for the sender thread to report the outcome."""
 
 
-def sender_stalled() -> Timeout:
+def sender_stalled(request: Request[Any]) -> Timeout:
     """The error of a blocking call whose `WAIT_GRACE_S` has run out."""
-    return Timeout(
-        "the call timed out while this process was paused or too busy to run the client's thread, so a write may have "
-        "happened or not, and may still happen: repeat a write only with a condition, and raise timeout_s",
-        outcome="unknown",
-    )
+    sentence = "the call timed out while this process was paused or too busy to run the client's thread"
+    advice = ": try the call again, with a larger timeout_s"
+    if request.kind.is_command:
+        advice = ", so the write may have happened or not, and may still happen: repeat it only with a condition"
+    return Timeout(f"{sentence}{advice}", outcome="unknown")
 
 
 @dataclass(slots=True)
@@ -205,7 +205,7 @@ class Requester:
         try:
             future.attempt(math.inf)
             if not future.done() and not future.wait(WAIT_GRACE_S + finite_s(self.resolve_s(timeout_s))):
-                raise sender_stalled()
+                raise sender_stalled(request)
             return future.result()
         finally:
             del future  # or it would form a cycle with the traceback of its error

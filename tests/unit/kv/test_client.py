@@ -134,9 +134,9 @@ class TestCalls:
         assert timeout.value.outcome == "unknown"
 
     @pytest.mark.parametrize("is_ray_task", [False, True])
-    @pytest.mark.parametrize("call", [lambda store: store.put("a", 1), lambda store: store.counter("n").add(1)])
+    @pytest.mark.parametrize("is_write", [False, True])
     def test_a_call_has_an_outcome_although_the_sender_thread_is_stalled(
-        self, servers: FakeServers, monkeypatch: pytest.MonkeyPatch, call: Callable[[Client], object], is_ray_task: bool
+        self, servers: FakeServers, monkeypatch: pytest.MonkeyPatch, is_write: bool, is_ray_task: bool
     ) -> None:
         monkeypatch.setattr(shared_client, "WAIT_GRACE_S", 0)
         monkeypatch.setattr("raft_actors.kv.calls.WAIT_GRACE_S", 0)
@@ -145,10 +145,14 @@ class TestCalls:
         resumed, run_once = threading.Event(), GroupClient._run_once
         monkeypatch.setattr(GroupClient, "_run_once", lambda self: resumed.wait(LONG_S) and run_once(self))
         with Client("test", timeout_s=0.05, make_client=lambda: GroupClient("test", servers)) as store:
-            with pytest.raises(Timeout, match="this process was paused") as timeout:
-                call(store)
-            resumed.set()
+            try:
+                with pytest.raises(Timeout, match="this process was paused") as timeout:
+                    store.put("a", 1) if is_write else store.get("a")
+            finally:
+                resumed.set()
+            assert store.get("a", timeout_s=LONG_S) is None  # the sender sends nothing after its deadline
         assert timeout.value.outcome == "unknown"
+        assert ("may still happen" in str(timeout.value)) == is_write
 
 
 class TestSubmitCalls:
