@@ -105,8 +105,9 @@ def test_ctrl_c_gives_the_results_so_far_and_causes_no_failure(tmp_path: Path, m
 @pytest.mark.slow_cluster
 def test_seeds_give_the_same_results_as_ray_tasks_and_their_runs_come_here(tmp_path: Path) -> None:
     words = ["bench", "--simulate", "--seeds=2", "--drop=0.1", "--seconds=1", "--format=json"]
-    here = CliRunner().invoke(cli, [*words, f"--record-dir={tmp_path / 'here'}"])
-    tasks = CliRunner().invoke(cli, [*words, f"--record-dir={tmp_path / 'tasks'}", "--address=auto"])
+    invoke = CliRunner(catch_exceptions=False).invoke
+    here = invoke(cli, [*words, f"--record-dir={tmp_path / 'here'}"])
+    tasks = invoke(cli, [*words, f"--record-dir={tmp_path / 'tasks'}", "--address=auto"])
     assert (tasks.exit_code, tasks.stdout) == (0, here.stdout), tasks.output
     assert [analysis.load_run(path).meta["seed"] for path in sorted(tmp_path.glob("tasks/*/seed-*"))] == [0, 1]
 

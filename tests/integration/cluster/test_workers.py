@@ -51,3 +51,14 @@ def test_a_fork_does_not_belong_to_the_job_that_used_the_server_first(ray_cluste
         worker = Worker.options(runtime_env=runtime_env).remote()
         parent, _ = ray.get(worker.drawn.remote(), timeout=60)
         assert server in psutil.Process(parent).cmdline()
+
+
+def test_a_worker_stores_the_strings_of_pandas_as_the_driver_does(ray_cluster: None) -> None:
+    """Ray reuses a worker for later tests, whose frames could otherwise not be joined with another worker's."""
+
+    def storage() -> str:
+        import pandas as pd
+
+        return str(pd.StringDtype().storage)
+
+    assert ray.get(ray.remote(storage).remote()) == storage()

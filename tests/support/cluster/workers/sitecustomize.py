@@ -26,11 +26,12 @@ if "RAFT_ACTORS_TEST_AS_MACOS" in os.environ:
 
 
 class AllowArrowForTheAnalysis:
-    """An import hook that finds nothing. The tasks of `raft-kv bench --seeds` analyse their runs, and need pyarrow."""
+    """An import hook that finds nothing. The tasks of `raft-kv bench --seeds` analyse their runs, and need pyarrow.
+    pandas looks for pyarrow only at its import, which an earlier task in the same worker may cause."""
 
     @staticmethod
     def find_spec(name: str, *_: object) -> None:
-        if name == "raft_actors.analysis" and sys.modules.get("pyarrow") is None:
+        if name in ("pandas", "raft_actors.analysis") and sys.modules.get("pyarrow") is None:
             sys.modules.pop("pyarrow", None)
 
 
