@@ -51,7 +51,7 @@ def in_table_order(shapes: Collection[str]) -> list[str]:
 
 
 def publish_benchmark(path: Path, published: Path) -> None:
-    """Copies a run to the folder `published`, and keeps the earlier results of shapes that the run lacks.
+    """Copies a run to the folder `published`, and keeps the earlier results and conditions of shapes that it lacks.
 
     Raises ValueError for a benchmark that no document shows.
     """
@@ -59,7 +59,11 @@ def publish_benchmark(path: Path, published: Path) -> None:
         raise ValueError(f"no document shows {path.name}: give {' or '.join(PUBLISHABLE)}")
     results = earlier.results | run.results if (earlier := Run.read(published / path.name)) else run.results
     shapes = dict.fromkeys([*in_table_order(results), *results])  # the capacity benchmarks keep their own order
-    Run({shape: results[shape] for shape in shapes}, run.conditions).write(published / path.name)
+    conditions = run.conditions
+    if earlier is not None and len(results) > len(run.results):
+        addition = f" Measured again: {', '.join(f'`--shape={shape}`' for shape in run.results)}. {run.conditions}"
+        conditions = earlier.conditions.removesuffix(addition) + addition
+    Run({shape: results[shape] for shape in shapes}, conditions).write(published / path.name)
 
 
 def write_documents() -> None:

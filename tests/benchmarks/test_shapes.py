@@ -119,6 +119,21 @@ def test_more_sessions_and_less_cpu_time_reach_a_target(quota_bytes: int, cpu_ms
     assert [row["reached"] for row in rows] == [verdict, verdict]
 
 
+def test_a_partial_run_does_not_lend_its_date_to_the_older_results(tmp_path: Path) -> None:
+    def conditions_after(shapes: str, conditions: str) -> str:
+        saved = tmp_path / "build" / "entities.json"
+        Run({shape: {} for shape in shapes.split()}, conditions).write(saved)
+        publish.publish_benchmark(saved, tmp_path)
+        published = Run.read(tmp_path / saved.name)
+        assert published is not None
+        return published.conditions
+
+    conditions_after("lone restate", "Monday.")
+    for _ in range(2):
+        assert conditions_after("restate", "Tuesday.") == "Monday. Measured again: `--shape=restate`. Tuesday."
+    assert conditions_after("lone restate", "Friday.") == "Friday."
+
+
 def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     measures = {*KINDS, "cpu_us", "bytes", *(target.measure for shape in SHAPES.values() for target in shape.targets)}
     slow, fast = [dict.fromkeys(measures, 2.0)], [dict.fromkeys(measures, 3000.123456)]
