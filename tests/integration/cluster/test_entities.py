@@ -139,6 +139,17 @@ def get(reference: Any) -> Any:
     return ray.get(reference, timeout=PATIENCE_S)
 
 
+def cancel_and_wait(call: Any) -> None:
+    """Ray can lose the cancellation of a call that is about to begin (findings/ray-async-actor-misses-a-cancel.sh)."""
+
+    def is_cancelled() -> bool:
+        ray.cancel(call)
+        ready, _ = ray.wait([call], timeout=1)
+        return bool(ready)
+
+    eventually(is_cancelled)
+
+
 def host_of(collection: kv.types.Entities) -> Any:
     """Returns the handle of the collection's first host."""
     plan = route_to(collection.store, collection.name).plan()
@@ -155,7 +166,7 @@ def test_calls_keep_their_order_past_a_cancel_a_failed_argument_and_a_stream(jou
     for number in range(4, 100):
         journal.add.remote(number)
     lines = journal.read.remote()
-    ray.cancel(cancelled)
+    cancel_and_wait(cancelled)
     with pytest.raises(TaskCancelledError):
         get(cancelled)
     gate.touch()
@@ -201,7 +212,7 @@ def test_a_cancelled_fold_lets_no_call_overtake(journals: Any, tmp_path: Path) -
     journal, gate = journals["fold"], tmp_path / "gate"
     *_, behind_the_fold = [journal.add.remote(number, gate) for number in range(5)]
     route: Any = route_to(STORE, journals.name)
-    ray.cancel(route._open_calls._lines[None, "fold"].fold)
+    cancel_and_wait(route._open_calls._lines[None, "fold"].fold)
     with pytest.raises(kv.errors.DurableActorError, match="could have overtaken"):
         get(behind_the_fold)
     lines = journal.read.remote()
@@ -239,7 +250,7 @@ def test_max_pending_calls_counts_exactly_the_unfinished_calls(is_async: bool, n
     journal.add.remote(0, gate)  # its reference is dropped
     calls = accepted_calls()
     assert len(calls) == 5
-    ray.cancel(cancelled := calls.pop(1))
+    cancel_and_wait(cancelled := calls.pop(1))
     with pytest.raises(TaskCancelledError):
         get(cancelled)
     calls += accepted_calls()
