@@ -39,8 +39,9 @@ from raft_actors.client import task_cpu
 from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
 from raft_actors.client.operation_rows import Records
+from raft_actors.client.outcomes import sender_stalled
 from raft_actors.client.sender import SENT, GroupClient, Observe
-from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient, sender_stalled
+from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.errors import ClientClosed, RaftActorsError
@@ -418,7 +419,7 @@ class ThreadWaiter(Waiter):
             try:
                 await self.result(future, self.calls.now_s() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
             except Late:
-                raise sender_stalled(request) from None
+                raise sender_stalled(is_write=request.kind.is_command) from None
         return future.result()
 
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:

@@ -110,6 +110,18 @@ def _failed(
     return kind(text, outcome=outcome or outcome_of(operation), attempts=attempts, **details)
 
 
+_UNKNOWN_WRITE_ADVICE = ", so the write may have happened or not, and may still happen: repeat it only with a condition"
+
+
+def sender_stalled(*, is_write: bool) -> Timeout:
+    """The error of a blocking call for which the sender thread has reported no outcome, long after its deadline."""
+    sentence = "the call timed out while this process was paused or too busy to run the client's thread"
+    advice = ": try the call again, with a larger timeout_s"
+    if is_write:
+        advice = _UNKNOWN_WRITE_ADVICE
+    return Timeout(f"{sentence}{advice}", outcome="unknown")
+
+
 def deadline_passed(
     operation: Operation,
     *,
@@ -137,7 +149,7 @@ def deadline_passed(
     if is_still_retried or outcome_of(operation) == "unknown":
         advice = ""
         if operation.kind.is_command:
-            advice = ", so the write may have happened or not, and may still happen: repeat it only with a condition"
+            advice = _UNKNOWN_WRITE_ADVICE
         if unreachable is not None:
             advice += f". {_only_followers_answer(unreachable)}"
         advice = advice or ": try the call again, or check with `raft-kv status` that a majority runs"

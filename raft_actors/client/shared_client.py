@@ -26,11 +26,12 @@ from raft_actors.client.futures import DecodedFuture
 from raft_actors.client.generations import Generations
 from raft_actors.client.operation import Request
 from raft_actors.client.operation_rows import Records, client_name
+from raft_actors.client.outcomes import sender_stalled
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.sender import GroupClient, Observe
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.clock import REAL, ClientRuntime
-from raft_actors.errors import ClientClosed, OperationError, Timeout
+from raft_actors.errors import ClientClosed, OperationError
 from raft_actors.network.actors import DIRECT
 from raft_actors.recording.calls import CallRecords
 
@@ -38,15 +39,6 @@ T = TypeVar("T")
 
 WAIT_GRACE_S: Final = 5.0
 """Seconds that a blocking call waits beyond its operation's timeout for the sender thread to report the outcome."""
-
-
-def sender_stalled(request: Request[Any]) -> Timeout:
-    """The error of a blocking call whose `WAIT_GRACE_S` has run out."""
-    sentence = "the call timed out while this process was paused or too busy to run the client's thread"
-    advice = ": try the call again, with a larger timeout_s"
-    if request.kind.is_command:
-        advice = ", so the write may have happened or not, and may still happen: repeat it only with a condition"
-    return Timeout(f"{sentence}{advice}", outcome="unknown")
 
 
 @dataclass(slots=True)
@@ -205,7 +197,7 @@ class Requester:
         try:
             future.attempt(math.inf)
             if not future.done() and not future.wait(WAIT_GRACE_S + finite_s(self.resolve_s(timeout_s))):
-                raise sender_stalled(request)
+                raise sender_stalled(is_write=request.kind.is_command)
             return future.result()
         finally:
             del future  # or it would form a cycle with the traceback of its error
