@@ -139,11 +139,34 @@ class UnknownStateFormat(Malformed):
 
 
 class MachineFailed(RuntimeError):
-    """`snapshot` or `restore` of a user's class raised `__cause__`. The message says where, without a user's value."""
+    """`snapshot` or `restore` of a user's class raised `__cause__`, or lost state. The message has no user's value."""
 
 
 class _WrongResult(TypeError):
     """A method of the machine returned something unusable. The message has no value of a user."""
+
+
+class _WatchedChunks:
+    """The chunks of a user's `restore`, with their size so far and the error that has ended them, if any."""
+
+    def __init__(self, chunks: Iterator[memoryview]) -> None:
+        self._chunks = chunks
+        self._failure: Exception | None = None
+        self.size_bytes = 0
+
+    def __iter__(self) -> Iterator[memoryview]:
+        """Yields the chunks that no earlier iterator has yielded."""
+        try:
+            for chunk in self._chunks:
+                self.size_bytes += len(chunk)
+                yield chunk
+        except Exception as failure:
+            self._failure = failure
+            raise
+
+    def raise_if_failed(self) -> None:
+        if self._failure is not None:
+            raise self._failure from None
 
 
 class Applier:
@@ -311,7 +334,7 @@ class Applier:
         """Restore a snapshot into an applier that has applied nothing yet.
 
         Raises `ApplicationStopped` if the class refuses the snapshot's version. Also raises `Malformed`,
-        `MachineFailed`, or any exception from the store's `restore`. The applier is then unusable.
+        `MachineFailed`, or any exception from `chunks` or from the store's `restore`. The applier is then unusable.
         """
         assert self.applied_index == 0, "an applier that has applied something is not restored, another one is made"
         assert self.epoch is None, "an applier is restored before it is attached"
@@ -328,14 +351,11 @@ class Applier:
             raise self._refuse(Stopped(index=LogIndex(applied_index), why=why))
         provenance = _read_provenance(reader, applied_index)
         sessions = Sessions.read(self._sessions.limits, reader, applied_index)
-        with contained():
-            try:
+        if self._versions is None:  # the store checks by itself that it has read everything
+            with contained():
                 self._machine.restore(reader.rest())
-            except (Exception, SystemExit) as failure:
-                # Our own errors come from reading the chunks, and only pass through the machine.
-                if self._versions is None or isinstance(failure, RaftActorsError | Malformed):
-                    raise
-                raise MachineFailed(_describe_failure(failure)) from failure
+        else:
+            self._restore_class(_WatchedChunks(reader.rest()), is_own_version=version == self._versions.own)
         self._sessions = sessions
         self._state_hash.restore(state_hash)
         self.applied_index, self._applied_term = LogIndex(applied_index), Term(applied_term)
@@ -408,6 +428,25 @@ class Applier:
         self.stopped = stopped
         self._end_epoch(STOPPED)
         return ApplicationStopped(stopped.describe(), index=stopped.index, why=stopped.why)
+
+    def _restore_class(self, chunks: _WatchedChunks, *, is_own_version: bool) -> None:
+        """Call `restore` of a user's class, and raise unless the class has got its whole state."""
+        with contained():
+            try:
+                self._machine.restore(iter(chunks))
+            except (Exception, SystemExit) as failure:
+                raise MachineFailed(_describe_failure(failure)) from failure
+            finally:
+                chunks.raise_if_failed()  # the class may have caught the error, or raised another in its place
+        # A class may rightly skip padding, or an index that it rebuilds. But then its own snapshot has them again.
+        if is_own_version and (unread_bytes := sum(map(len, chunks))):
+            missing_bytes = chunks.size_bytes - sum(map(len, self._machine_snapshot()))
+            if missing_bytes > unread_bytes / 2:
+                raise MachineFailed(
+                    f"`restore` left {unread_bytes} of {chunks.size_bytes} bytes unread, and the state has shrunk by "
+                    f"{missing_bytes} bytes: read all chunks, even those that you mean to skip, because the chunks are "
+                    "not the fragments that `snapshot` yielded"
+                )
 
     def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():

@@ -101,7 +101,8 @@ class StateMachine(Protocol):
         """Replaces the state with the output of `snapshot`.
 
         Args:
-            chunks: The same bytes that `snapshot` yielded, but possibly split at different positions.
+            chunks: The same bytes that `snapshot` yielded, but possibly split at different positions. Read them all:
+                the restore fails if the iterator raises, or if unread chunks leave the state smaller.
         """
 
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import io
+import itertools
+import tarfile
+from collections.abc import Iterable, Iterator
+from types import SimpleNamespace
+
 import pytest
 
-from raft_actors.application.applier import ApplicationStopped, Applier
+from raft_actors.application.applier import ApplicationStopped, Applier, MachineFailed
 from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.application.versions import Versions, versions_of
-from raft_actors.errors import ConfigError
+from raft_actors.errors import ConfigError, SnapshotGone
 from raft_actors.protocol.application_messages import MACHINE_STOPPED, OTHER_VERSION, Provenance
 from raft_actors.protocol.client_messages import Attempt, TooLarge
 from tests.support.application.builders import (
@@ -125,3 +131,75 @@ def test_the_default_version_is_1(attributes: dict[str, object]) -> None:
 def test_an_invalid_attribute_is_named(name: str, value: object) -> None:
     with pytest.raises(ConfigError, match=f"Bank.{name} is"):
         versions_of(type("Bank", (), {name: value}))
+
+
+class ReadsOneChunk(Journal):
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        self.commands = [bytes(next(chunks))]
+
+
+class RebuildsItsIndex(Journal):
+    def snapshot(self) -> Iterator[bytes]:
+        return itertools.chain(super().snapshot(), [bytes(5000)])
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        next(chunks)
+
+
+class InTarFile(Journal):
+    """A reader of a tar stream stops before the padding."""
+
+    def snapshot(self) -> Iterator[bytes]:
+        with tarfile.open(fileobj=(file := io.BytesIO()), mode="w|") as archive:
+            archive.addfile(tarfile.TarInfo("state"))
+        yield file.getvalue()
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        stream = SimpleNamespace(read=lambda _: bytes(next(chunks, b"")))
+        assert tarfile.open(fileobj=stream, mode="r|", bufsize=512).getnames() == ["state"]  # noqa: SIM115
+
+
+def chunks_of(kind: type[Journal], version: int = 1) -> list[memoryview]:
+    applier = Applier(kind(), SessionLimits(), versions=Versions(version, frozenset()))
+    applier.attach(EPOCH)
+    applier.machine.apply(0, bytes(3000 if kind is ReadsOneChunk else 3))
+    state = memoryview(snapshot_of(applier))
+    return [state[at : at + 512] for at in range(0, len(state), 512)]
+
+
+def restore_with(kind: type[Journal], chunks: Iterable[memoryview]) -> Applier:
+    applier = Applier(kind(), SessionLimits(), versions=Versions(1, frozenset()))
+    applier.restore(chunks)
+    return applier
+
+
+class TestAWholeRestore:
+    def test_a_class_that_loses_the_unread_chunks_is_refused_and_a_corrected_class_gets_everything(self) -> None:
+        chunks = chunks_of(ReadsOneChunk)
+        with pytest.raises(MachineFailed, match=r"left \d+ of 3016 bytes unread.*read all chunks, even those"):
+            restore_with(ReadsOneChunk, chunks)
+        assert restore_with(Journal, chunks).machine.query(b"") == b":" + bytes(3000) + b",untagged"
+
+    @pytest.mark.parametrize("kind", [RebuildsItsIndex, InTarFile])
+    def test_unread_bytes_alone_are_no_error(self, kind: type[Journal]) -> None:
+        assert restore_with(kind, chunks_of(kind)).applied_index == 1
+
+    def test_a_class_may_ignore_what_another_version_has_written(self) -> None:
+        assert restore_with(ReadsOneChunk, chunks_of(ReadsOneChunk, version=0)).applied_index == 1
+
+    @pytest.mark.parametrize("reaction", ["swallows", "raises another", "exits", "never meets it"])
+    def test_an_error_of_the_chunks_fails_the_restore_whatever_the_class_does(self, reaction: str) -> None:
+        class Careless(Journal):
+            def restore(self, chunks: Iterator[memoryview]) -> None:
+                try:
+                    next(chunks) if reaction == "never meets it" else super().restore(chunks)
+                except Exception as failure:
+                    if reaction != "swallows":
+                        raise (SystemExit if reaction == "exits" else ValueError) from failure
+
+        def cut_off() -> Iterator[memoryview]:
+            yield from chunks_of(ReadsOneChunk)[:2]
+            raise SnapshotGone("the peer has restarted")
+
+        with pytest.raises(SnapshotGone):
+            restore_with(Careless, cut_off())
