@@ -11,6 +11,10 @@ change is missing.
 
 The keeper creates and kills the actors on the nodes. The calls in this module wait for the keeper and report progress.
 
+A member votes as soon as its peer has the log, but its server may need minutes more to load the snapshot. A leader
+without a server answers no client. So a member is *ready* only when its server has applied what was committed when the
+wait began. No call returns a new member, or makes a member the leader, before it is ready.
+
 `Members._change` is that retry loop, and `Members._fill` is that wait. A *view* is the leader's answer about the
 current configuration (`Membership`). A *move* is a pair of member ids: the keeper adds the second member on another
 machine, and then removes the first.
@@ -50,11 +54,11 @@ from raft_actors.core.events import (
     RemoveSlot,
     TransferRequested,
 )
-from raft_actors.core.types import EMPTY_SLOT, MemberId
+from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray, unknown_store
 from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, keeper_name, peer_name
+from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -109,9 +113,11 @@ ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.1
 FILL_POLL_S: Final = 0.3
 TRANSFER_TIMEOUT_S: Final = 3.0
+DOWN_MS: Final = 2_000
+"""Silence towards the leader after which a voter counts as down, so that no call waits for its server."""
 Progress = Callable[[str], None]
 """Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
-DETAIL".
+DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
 """
 
 
@@ -190,7 +196,7 @@ class Members:
         timeout_s: float | UseDefault | None = USE_DEFAULT,
         on_progress: Progress | None = None,
     ) -> int:
-        """Adds a member, and waits until it votes.
+        """Adds a member, and waits until it votes and its server has loaded the state.
 
         Args:
             member_id: The new member's id; by default the lowest free one.
@@ -204,7 +210,7 @@ class Members:
 
         Raises:
             MembershipError: The id is already in use, or `timeout_s` has passed. After a timeout the keeper continues
-                to add the member: call `add` again with the member's id to keep waiting.
+                to add the member: while it does not vote, call `add` again with its id to keep waiting.
         """
         deadline, change_deadline_s = self._deadlines(timeout_s)
         self._require_node(node)
@@ -383,7 +389,7 @@ class Members:
         timeout_s: float | UseDefault | None = USE_DEFAULT,
         on_progress: Progress | None = None,
     ) -> None:
-        """Replaces the member's directory with an empty one, and waits until the member votes again.
+        """Replaces the member's directory with an empty one, and waits until the member votes and has the state again.
 
         Use this method if a member's disk or node is lost, or if its data is damaged or wrong. The other members first
         commit the removal of the old directory, and then the keeper adds a new directory. A keeper that has stopped
@@ -425,10 +431,10 @@ class Members:
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float | None = TIMEOUT_S) -> int:
-        """Transfers leadership (dissertation §3.10).
+        """Transfers leadership (dissertation §3.10). First waits for a member whose server is still loading the state.
 
         Args:
-            to: Id of the member that should become the leader. The default is the most up-to-date voter.
+            to: Id of the member that should become the leader. The default is the most up-to-date voter that is ready.
             timeout_s: Seconds that the call may take.
 
         Returns:
@@ -443,13 +449,10 @@ class Members:
             view = self._view(deadline_s)
             if to is not None and view.leader == to:
                 return to
-            directory_id = None
-            if to is not None:
-                member = self._find_member(to, deadline_s)
-                if not member.voter:
-                    raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
-                directory_id = member.directory_id
-            ended = self._ask_leader(view, partial(TransferRequested, to=directory_id))
+            if to is not None and not self._find_member(to, deadline_s).voter:
+                raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
+            successor = self._wait_for_successor(view, to, deadline_s)
+            ended = self._ask_leader(view, partial(TransferRequested, to=successor))
             if isinstance(ended, NotLeader):  # the leader has just stopped
                 ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
             if isinstance(ended, TransferEnded) and ended.done:
@@ -641,11 +644,52 @@ class Members:
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Tries to move leadership away from a member that is about to be removed. A leader that removes itself leaves
         its clients without an answer."""
-        if self._view(deadline_s).leader == member_id:
+        view = self._view(deadline_s)
+        if view.leader == member_id:
+            self._wait_for_successor(view, None, deadline_s)  # without one, the removal would begin an outage
             try:
                 self.move_leader(timeout_s=TRANSFER_TIMEOUT_S)
             except (TransferFailed, NoLeader):
                 return  # the leader will remove itself, or reject the removal because it is the last voter
+
+    def _wait_for_successor(self, view: Membership, to: int | None, deadline_s: float) -> DirectoryId | None:
+        """Returns the directory of the voter `to`, or else of the best voter but the leader, once that voter is ready.
+
+        Does not wait if all candidates are down: the leader will reject the transfer, and say why. Raises
+        `TransferFailed` at the deadline.
+        """
+        leader, commit_index = view.leader, view.commit_index
+        while True:
+            voters = [each for each in view.members if each.voter and each.member_id != leader]
+            voters = [each for each in voters if to in (None, each.member_id)]
+            voters.sort(key=lambda each: (each.lag, each.silent_ms))
+            reasons = []
+            for voter in (each for each in voters if (each.silent_ms or 0) < DOWN_MS):
+                if (why := self._why_not_ready(voter.member_id, commit_index, deadline_s)) is None:
+                    return voter.directory_id
+                reasons.append(f"member {voter.member_id}: {why}")
+            if not reasons:
+                return voters[0].directory_id if voters else None
+            if time.monotonic() > deadline_s:
+                raise TransferFailed(
+                    f"member {leader} still leads store {self._group!r}, because no successor could serve clients yet "
+                    f"({'; '.join(reasons)}): try again with a larger timeout_s",
+                    outcome="not_done",
+                )
+            time.sleep(POLL_S)
+            view = self._view(deadline_s)
+
+    def _why_not_ready(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
+        """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
+        timeout_s = min(ASK_TIMEOUT_S, max(FILL_POLL_S, deadline_s - time.monotonic()))
+        server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
+        if server is None:
+            return "its server does not answer"
+        if not server["attached"]:
+            return server["failure"] or f"its server is not ready ({server['error'] or 'it is starting'})"
+        if server["applied_index"] < commit_index:
+            return f"its server has applied {server['applied_index']} of {commit_index} log entries"
+        return None
 
     def _leader_after(self, before: Membership, deadline_s: float) -> MemberId:
         """Waits for a leader of a later term than that of `before`, and returns its id."""
@@ -659,6 +703,7 @@ class Members:
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
         with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
             self._wait_for_voter(member_id, node, deadline, report)
+            self._wait_for_server(member_id, deadline, report)
 
     def _wait_for_voter(self, member_id: MemberId, node: str | None, deadline: Deadline, report: Progress) -> None:
         """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
@@ -687,6 +732,27 @@ class Members:
                     outcome="unknown",
                     retryable=True,
                 )
+
+    def _wait_for_server(self, member_id: MemberId, deadline: Deadline, report: Progress) -> None:
+        """Waits until a new voter is ready."""
+        reported = ""
+        work = MemberWork(self._group, member_id)
+        with _outcome_unknown_if(True):
+            commit_index = self._view(deadline.at_s).commit_index
+        while (why := self._why_not_ready(member_id, commit_index, deadline.at_s)) is not None:
+            sentence = f"waiting for member {member_id}: {work.poll(deadline) or why}"
+            if sentence != reported:
+                report(sentence)
+            reported = sentence
+            if deadline.has_passed:
+                raise MembershipError(
+                    f"member {member_id} of store {self._group!r} votes, but cannot serve clients yet, and the timeout "
+                    f"has passed ({why}): do not repeat this call, and follow the member with `raft-kv status`",
+                    outcome="unknown",
+                )
+            time.sleep(POLL_S)
+            with _outcome_unknown_if(True):
+                self._find_member(member_id, deadline.at_s)  # raises if the member or the store has been removed
 
 
 def _note_progress(member: MemberView, work: MemberWork, deadline: Deadline, problem: str | None) -> str:

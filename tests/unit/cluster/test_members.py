@@ -49,6 +49,8 @@ class Leader(Members):
         self.going_wrong: list[str | ChangeRejection | Change] = []
         self.filled: list[int] = []
         self.looks = 0
+        self.loading: set[int] = set()
+        """The members whose servers are not ready."""
 
     def make(self, change: Change) -> None:
         following = after_change(self.members, change)
@@ -107,6 +109,9 @@ class Leader(Members):
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: object) -> None:
         self.filled.append(member_id)
 
+    def _why_not_ready(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
+        return "it loads" if member_id in self.loading else None
+
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Another one leads."""
 
@@ -123,7 +128,9 @@ class Moving(Leader):
         return replace(super()._view(deadline_s), leader=MemberId(self.leaders[0]), term=Term(1 + self.transfers))
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | None:
-        assert isinstance(question(question_id=1, now_ms=0), TransferRequested)
+        asked = question(question_id=1, now_ms=0)
+        assert isinstance(asked, TransferRequested)
+        self.target = asked.to
         self.transfers += 1
         self.leaders = self.leaders[1:] or self.leaders
         return TransferEnded(question_id=self.transfers, done=True, why=TransferEnd.MOVED)
@@ -232,6 +239,24 @@ class TestLeaderTransfer:
     def test_the_transfer_is_repeated_until_the_target_leads(self) -> None:
         group = Moving(0, 2, 3)
         assert (group.move_leader(3), group.transfers) == (3, 2)
+
+    def test_the_default_target_is_a_voter_that_is_ready(self) -> None:
+        group = Moving(0, 3)
+        group.loading = {1, 2}
+        assert (group.move_leader(), group.target) == (3, directory(3))
+
+    @pytest.mark.parametrize(
+        ("call", "member_id"), [("move_leader", 3), ("move_leader", None), ("remove", 0), ("replace", 0)]
+    )
+    def test_a_leader_stays_while_no_successor_is_ready(
+        self, call: str, member_id: int | None, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(Leader, "_stop_leading", Members._stop_leading)
+        group = Moving(0, 3)
+        group.loading = {1, 2, 3}
+        with pytest.raises(TransferFailed, match=r"member 0 still leads.*member 3: it loads") as rejection:
+            getattr(group, call)(member_id, timeout_s=0.01)
+        assert (rejection.value.outcome, group.transfers) == ("not_done", 0)
 
     def test_the_transfer_fails_at_its_deadline(self) -> None:
         with pytest.raises(TransferFailed, match="to member 2 instead of member 3") as rejection:

@@ -36,6 +36,7 @@ class SlowMember:
         self.now_s = 0
         self.status_at: Callable[[int], dict[str, int]] = lambda now_s: {"taking_bytes": now_s * MIB}
         self.lag_at: Callable[[int], int] = lambda _: 500
+        self.server_at: Callable[[int], object] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
         for module in (deadline, member_work, first_write, membership, backup):
@@ -108,9 +109,10 @@ class SlowMember:
     def join(self, timeout_s: Timeout) -> None:
         def view(*_: object) -> SimpleNamespace:
             learner = SimpleNamespace(member_id=0, directory_id=b"d", voter=self.is_done, lag=self.lag_at(self.now_s))
-            return SimpleNamespace(members=[learner], moves=(), member=lambda _: learner)
+            return SimpleNamespace(members=[learner], moves=(), commit_index=9, member=lambda _: learner)
 
         self.patch(membership, require_ray=lambda: None, find_actor=lambda _: None)
+        self.patch(membership, ask=lambda *_, **__: self.server_at(self.now_s))
         self.patch(membership.Members, _view=view)
         membership.Members("g").wait_for_all(timeout_s=timeout_s, on_progress=self.lines.append)
 
@@ -205,6 +207,26 @@ def test_a_new_member_that_catches_up_is_waited_for(member: SlowMember) -> None:
     member.lag_at = lambda now_s: WORK_S - now_s
     member.join(USE_DEFAULT)
     assert member.is_done
+
+
+@pytest.mark.parametrize(
+    ("server", "why"),
+    [
+        (None, "does not answer"),
+        ({"attached": False, "failure": None, "error": "it reads the peer's snapshot"}, "reads the peer's snapshot"),
+        ({"attached": True, "applied_index": 0}, "applied 0 of 9"),  # it has yet to learn of the snapshot
+    ],
+)
+def test_a_new_voter_is_waited_for_until_its_server_has_the_state(member: SlowMember, server: object, why: str) -> None:
+    member.status_at, member.lag_at, ready = (lambda _: {}), (lambda now_s: WORK_S - now_s), member.server_at
+    member.server_at = lambda now_s: server if now_s < WORK_S + 40 else ready(now_s)
+    member.join(USE_DEFAULT)
+    assert member.now_s == WORK_S + 40
+    assert why in member.lines[-1]
+    member.now_s = 0
+    with pytest.raises(MembershipError, match=f"votes, but cannot serve clients yet.*{why}") as late:
+        member.join(WORK_S + 20)
+    assert (late.value.outcome, late.value.retryable) == ("unknown", False)  # another `replace` would wipe it again
 
 
 def test_a_new_member_that_falls_further_behind_makes_no_progress(member: SlowMember) -> None:
