@@ -74,12 +74,13 @@ class SliceRequest:
 
 
 INLINE_RUN: Final = 16
-"""Slices to request inline after a lost reference, before trying a reference again. Doubles with each loss."""
+"""Slices to request inline after a lost reference, before trying a reference again. Doubles with each loss, until
+a reference arrives."""
 
 
 class SliceTransferMode:
     """Chooses how to request the next slice: by reference, unless a slice was lost recently. Ray's object store may
-    lose an object at any time."""
+    lose an object at any time, and a narrow link may be too slow for a large slice."""
 
     __slots__ = ("_inline_left", "_next_inline_run")
 
@@ -100,7 +101,10 @@ class SliceTransferMode:
 
     def arrived(self) -> None:
         """Record that a slice arrived, by reference or inline."""
-        self._inline_left = max(0, self._inline_left - 1)
+        if self.by_reference:
+            self._next_inline_run = INLINE_RUN
+        else:
+            self._inline_left -= 1
 
     def lost(self) -> None:
         """Record a lost slice: request the next few inline, then try a reference again."""

@@ -62,6 +62,8 @@ ROWS: Final = (
     Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
     Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
+    Row("a follower fetches 256 MiB under 10 % loss: the slowest seed, s", "snapshot-10", "slowest"),
+    Row("the same for 128 MiB under 20 % loss", "snapshot-20", "slowest"),
     Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99"),
     Row("on Ray, 10 % loss: p90, ms", RAY, "0.1 p90"),
     Row("on Ray, 20 % loss: p90, ms", RAY, "0.2 p90"),
@@ -105,7 +107,7 @@ def target_rows(results: Results) -> list[dict[str, str]]:
     """One row for each figure that was measured: each tree's median, and with a base how many times better ours is."""
     rows = []
     for row in (row for row in ROWS if row.trial in results):
-        combine = sum if row.figure.endswith("failed") else median
+        combine = sum if row.figure.endswith("failed") else max if row.figure == "slowest" else median
         values = {label: combine(turn[row.figure] for turn in turns) for label, turns in results[row.trial].items()}
         cells = {"trial": row.title} | {label: short(value) for label, value in values.items()}
         if BASE in values:

@@ -7,6 +7,7 @@ trial as JSON.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import math
 import sys
@@ -21,6 +22,7 @@ from typing import Any, Final
 import raft_actors
 from raft_actors import Durations, faults, kv
 
+MIB: Final = 2**20
 VALUE: Final = "x" * 100
 RATE: Final = 50
 """Operations a second of a steady load."""
@@ -265,6 +267,44 @@ def paused_leader(seed: int) -> Figures:
         return {"calls": len(calls)}
 
 
+def lagging_follower(size_mib: int, share: float, seed: int, slice_bytes: int = 8 * MIB) -> Figures:
+    """A follower returns behind a snapshot. A smaller `slice_bytes` scales that snapshot down."""
+    config = raft_actors.RaftConfig(
+        snapshot_slice_bytes_max=slice_bytes, snapshot_log_bytes=50_000, log_bytes_max=200_000
+    )
+    with raft_actors.simulate(seed=seed, state_machine=zeros(size_mib * slice_bytes // 8), config=config) as sim:
+        group, follower = sim.connect(), sim.faults.pick("follower")
+        sim.faults.kill(follower, stay_down=True)
+        for _ in range(20):  # enough for several snapshots
+            group.submit(bytes(10_000))
+            sim.sleep(0.5)
+        sim.faults.drop(request=share, reply=share)
+        sim.faults.restart(follower)
+        member, began_s = sim._world.members[follower], sim.now_s
+        while (member.engine is None or member.engine.snapshots.stored is None) and sim.now_s < began_s + 300:
+            sim.sleep(0.1)
+        return {"slowest": sim.now_s - began_s}
+
+
+def zeros(size_bytes: int) -> type[raft_actors.StateMachine]:
+    """Returns a state machine with a large snapshot."""
+
+    class Zeros:
+        def apply(self, index: int, command: bytes) -> bytes:
+            return b""
+
+        def query(self, request: bytes) -> bytes:
+            return b""
+
+        def snapshot(self) -> Iterator[bytes]:
+            return itertools.repeat(bytes(size_bytes // 32), 32)
+
+        def restore(self, chunks: Iterator[memoryview]) -> None:
+            assert sum(map(len, chunks)) == size_bytes
+
+    return Zeros
+
+
 # -- on Ray -----------------------------------------------------------------------------------------------------------
 
 
@@ -330,6 +370,8 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "slow-disks": partial(slow_disks, (5, 300)),
     "steady-disks": partial(slow_disks, (100, 150)),
     "paused-leader": paused_leader,
+    "snapshot-10": partial(lagging_follower, 256, 0.1),
+    "snapshot-20": partial(lagging_follower, 128, 0.2),
     "ray": on_ray,
 }
 

@@ -45,3 +45,11 @@ def test_the_reads_of_a_distant_client_take_about_one_round_trip() -> None:
 @pytest.mark.long
 def test_no_mixed_write_of_a_busy_key_fails() -> None:
     assert network_trials.busy_key(seed=0) == {"appends failed": 0, "deletes failed": 0}
+
+
+@pytest.mark.long
+def test_a_snapshot_crosses_a_lossy_network() -> None:
+    """32 slices, of which about six are lost. A timeout of 2 s for each loss would take 12 s."""
+    took_s = [network_trials.lagging_follower(256, 0.1, seed, slice_bytes=2**17)["slowest"] for seed in range(3)]
+    assert min(took_s) < 6
+    assert max(took_s) < 40

@@ -90,6 +90,10 @@ CAMPAIGNS: Final = {
     "netns-chaos": Entry(
         "Partition the network between hosts (needs root, iproute2, nftables).", "tests.campaigns.netns chaos"
     ),
+    "netns-snapshots": Entry(
+        "Time a new member on a narrow or lossy link (needs root, iproute2, nftables).",
+        "tests.campaigns.netns snapshots",
+    ),
     "netns-head": Entry(
         "Kill, freeze and disconnect Ray's head node (needs root, iproute2, nftables).", "tests.campaigns.netns head"
     ),

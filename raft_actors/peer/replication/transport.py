@@ -86,7 +86,8 @@ class RayTransport:
 
     def fetch(self, to: MemberId, request: bytes, done: Callable[[Fetched], None]) -> None:
         """Request a slice of a peer's snapshot; its bytes arrive by object reference or inline."""
-        self._begin(to, "read_snapshot", request, partial(_slice_answered, done), partial(done, SliceLost.LOST))
+        failed = partial(done, SliceLost.CALL_FAILED)
+        self._begin(to, "read_snapshot", request, partial(_slice_answered, done), failed)
 
     def _begin(
         self,

@@ -6,6 +6,10 @@ offered its snapshot. The snapshot daemon writes them, and answers each order:
     ask -> accept (orders `StoreSlice`) -> slice_written    for each slice; the next is requested during the write
     name_if_ready (orders `NameSnapshot`)                   renames the temporary file, so that a restart finds it
 
+A slice that does not come has one of two causes. If the network has lost a call, the same request helps. If the object
+store is full, or the link is too narrow for a large slice, only small inline slices help. So a fetch first repeats an
+unusually slow request, with a timeout that doubles, and turns to small slices when the longest timeout has passed.
+
 manager.py decides when a job begins and what follows from its end, and has the safety argument.
 """
 
@@ -27,7 +31,9 @@ STALL_TIMEOUT_MS: Final = 10_000
 """How long a fetch may make no progress. Our own server has no limit: `snapshot()` cannot be interrupted, and a
 second attempt would take as long as the first."""
 ASK_AGAIN_MS: Final = 200
-"""Delay before a lost slice is requested again."""
+"""Delay before a lost slice is requested again, and the shortest timeout of a request."""
+TIMEOUT_FACTOR: Final = 4
+"""A fetch repeats a request that takes this many times as long as the previous one."""
 SLICES_AHEAD_MAX: Final = 2
 """Most slices received but not yet written: one is written while the next is in transit."""
 
@@ -39,7 +45,7 @@ class JobPorts(Protocol):
         """Request a slice of the server's state; `slice_arrived`, `slice_lost` or `slice_rejected` may follow."""
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
-        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_server`."""
+        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_server`, and `call_failed`."""
 
     def file(self, order: FileOrder) -> None:
         """Queue an order for the snapshot daemon; `filed` follows once."""
@@ -88,6 +94,10 @@ class Job:
         """When the last slice was lost, if no request was made since."""
         self._mode = SliceTransferMode()
         """Decides whether slices travel through Ray's object store or inline."""
+        self._timeout_ms = self._timeout_ms_max = 2 * config.rpc_deadline_ms
+        """How long a request may take before it is repeated."""
+        self._request_count = 0
+        """How often the next slice has been requested."""
 
     def describe(self) -> str:
         what = "taking one" if self.source is None else f"fetching one from member {self.source}"
@@ -99,6 +109,7 @@ class Job:
         if self.is_abandoned or self.is_complete or self._asked_ms is not None or self.unwritten >= SLICES_AHEAD_MAX:
             return
         self._asked_ms, self._lost_ms = now_ms, None
+        self._request_count += 1
         by_reference, bytes_max = self._mode.by_reference, self._mode.bytes_max(self._config.snapshot_slice_bytes_max)
         if self.source is None:
             self._ports.ask_server(
@@ -136,12 +147,28 @@ class Job:
         if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):
             return "a slice does not match its header"
         self.received, self.is_complete = slice_.end_offset, slice_.ends
-        self._asked_ms, self._progress_ms = None, now_ms
-        self._mode.arrived()
+        self._adapt_to_answer(now_ms)
+        self._asked_ms, self._progress_ms, self._request_count = None, now_ms, 0
         self.unwritten += 1
         self._ports.file(StoreSlice(job=self.number, meta=self.meta, slice_=slice_, data=data))
         self.ask(now_ms)
         return None
+
+    def _adapt_to_answer(self, now_ms: int) -> None:
+        """Choose the mode and the timeout of the next request."""
+        was_inline = not self._mode.by_reference
+        self._mode.arrived()
+        if self.source is None or (was_inline and self._mode.by_reference):
+            self._timeout_ms = self._timeout_ms_max  # no earlier slice says how long the next one takes
+        elif self._request_count == 1 and self._asked_ms is not None:  # else the answer may be an earlier request's
+            self._timeout_ms = min(max(ASK_AGAIN_MS, TIMEOUT_FACTOR * (now_ms - self._asked_ms)), self._timeout_ms_max)
+
+    def call_failed(self, request: SliceRequest, now_ms: int) -> None:
+        """A call may fail long after its timeout, when a later slice is in flight."""
+        if request.by_reference and not self._mode.by_reference:  # the large slice was wrongly blamed
+            self._mode, self._timeout_ms = SliceTransferMode(), self._timeout_ms_max
+        if self._asked_ms is not None and request.offset == self.received:
+            self._asked_ms, self._lost_ms = None, now_ms
 
     def slice_lost(self, now_ms: int) -> None:
         if self._asked_ms is not None:
@@ -178,14 +205,16 @@ class Job:
             self.ask(now_ms)
         elif self._asked_ms is not None and now_ms - self._asked_ms >= self._answer_timeout_ms(self._asked_ms):
             self._asked_ms = None  # a late answer is still accepted
-            self._mode.lost()
+            if self._timeout_ms == self._timeout_ms_max:
+                self._mode.lost()
+            self._timeout_ms = min(2 * self._timeout_ms, self._timeout_ms_max)
             self.ask(now_ms)
         return None
 
     def _answer_timeout_ms(self, asked_ms: int) -> int:
         """Doubles while our own server is silent, so that few requests pile up in its socket."""
         silent_ms = asked_ms - self._progress_ms if self.source is None else 0
-        return max(2 * self._config.rpc_deadline_ms, silent_ms)
+        return max(self._timeout_ms, silent_ms)
 
     def must_yield_to(self, leader: MemberId, now_ms: int) -> bool:
         """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging server

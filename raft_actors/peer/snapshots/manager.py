@@ -53,7 +53,7 @@ from raft_actors.peer.snapshots import NotSaved, SaveAnswer, Saved
 from raft_actors.peer.snapshots.files import FileOrderResult, FileStep
 from raft_actors.peer.snapshots.job import Job, JobPorts
 from raft_actors.protocol.application_messages import Provenance
-from raft_actors.protocol.slices import Slice
+from raft_actors.protocol.slices import Slice, SliceRequest
 from raft_actors.retry import RetryTimer
 from raft_actors.storage.interface import DiskUsage
 
@@ -160,6 +160,11 @@ class SnapshotManager:
             self._ports.note("snapshot_damaged", {"why": why, "warning": "the member writes a new snapshot"})
             self._renewed_index = LogIndex(0)
             self.renew(index)
+
+    @property
+    def renewal_index(self) -> LogIndex:
+        """The index that the renewed snapshot must reach; 0 if none is due."""
+        return LogIndex(0 if self._renew_after is None else self._renew_after + 1)
 
     @property
     def needs_entry(self) -> bool:
@@ -272,11 +277,16 @@ class SnapshotManager:
             self._give_up(job, why, now_ms)
 
     def slice_lost(self, number: int, now_ms: int) -> None:
-        """Record a slice lost in transit: the Ray worker that owns the object died, the object was evicted, or the call
-        failed."""
+        """Record a slice lost in transit: the Ray worker that owns the object died, or the object was evicted."""
         job = self._job
         if job is not None and job.number == number:
             job.slice_lost(now_ms)
+
+    def call_failed(self, number: int, request: SliceRequest, now_ms: int) -> None:
+        """Record that the call with this request to another peer has ended without an answer."""
+        job = self._job
+        if job is not None and job.number == number:
+            job.call_failed(request, now_ms)
 
     def slice_rejected(self, number: int, why: str, now_ms: int) -> None:
         """Abandon the job: the server cannot provide its state, or the peer's file is gone."""

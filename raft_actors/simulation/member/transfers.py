@@ -56,7 +56,10 @@ class SliceTransfers:
         def ended(content: Any) -> None:
             if content is None and (source is None or callee.engine is not source):
                 world.observer.count("transfer's source died")
-            if content is None or (request.by_reference and world.loses_a_reference()):
+            if content is None:
+                self._lost_job = job
+                self._snapshots.call_failed(job, request, self._member.clock.now_ms())
+            elif request.by_reference and world.loses_a_reference():
                 self._lost(job)
             elif content == GONE:
                 self._rejected(job, "the snapshot is gone")

@@ -19,6 +19,7 @@ MINUTES: Final = 20.0
 HEAD_DEADLINE_S: Final = 1800.0
 RECONNECT_S: Final = 300.0
 """What the outages and the waits between them take, about."""
+SNAPSHOTS_S: Final = 600.0
 
 
 def main() -> int:
@@ -26,7 +27,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.netns", description=(__doc__ or "").splitlines()[0]
     )
-    parser.add_argument("what", choices=("chaos", "reconnect", "head"))
+    parser.add_argument("what", choices=("chaos", "reconnect", "head", "snapshots"))
     parser.add_argument("--loss", choices=LOSSES, action="append", help="for `head`: only this way of losing it")
     add_options(parser, MINUTES)
     parsed = parser.parse_args()
@@ -45,6 +46,10 @@ def main() -> int:
     if parsed.what == "reconnect":
         _print_reconnects(pd.DataFrame(on_hosts("tests.campaigns.netns.reconnect", RECONNECT_S, parsed.seed)["rows"]))
         return 0
+    if parsed.what == "snapshots":
+        rows = on_hosts("tests.campaigns.netns.snapshots", SNAPSHOTS_S, parsed.seed)["rows"]
+        print(pd.DataFrame(rows).to_string(index=False))
+        return int(any(row["verdict"] != "OK" for row in rows))
     return play(
         "netns-chaos", parsed, run_segment, KINDS, afterwards_s=2 * AFTERWARDS_S, code=("tests/campaigns/netns",)
     )

@@ -16,7 +16,8 @@ import subprocess
 import time
 import uuid
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -93,6 +94,16 @@ class Network:
         if self._cuts[src, dst] == 0:
             self._nft(dst, "delete", "element", *TABLE, "lost", f"{{ {self.address(src)} }}")
             self._remember()
+
+    @contextmanager
+    def narrowed(self, host: int, mbit_s: int) -> Iterator[None]:
+        """Limits what the host receives to this many megabits a second."""
+        tc, port = ("tc", "-n", self._switch, "qdisc"), ("dev", f"port{host}", "root")
+        _run(*tc, "add", *port, "tbf", "rate", f"{mbit_s}mbit", "burst", "64kb", "latency", "100ms")
+        try:
+            yield
+        finally:
+            _run(*tc, "del", *port)
 
     def lost_packets(self, src: int, dst: int) -> int:
         """Returns the number of packets that were dropped since this link was cut."""

@@ -157,9 +157,12 @@ class Bench:
 
     def fetched(self, last: EntryId, fetched: Fetched | None = None) -> None:
         """Answers the pending fetch with the whole snapshot, or with the given result."""
-        _, job, _ = self.ports.fetched[-1]
+        _, job, request = self.ports.fetched[-1]
         _fetched(
-            job, fetched or (SLICE.encode(describe(last, 0, b"state", ends=True)), memoryview(b"state")), self.engine
+            job,
+            request,
+            fetched or (SLICE.encode(describe(last, 0, b"state", ends=True)), memoryview(b"state")),
+            self.engine,
         )
 
     def install(self, term: int, index: int) -> None:

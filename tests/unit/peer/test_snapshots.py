@@ -15,7 +15,7 @@ from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.snapshots.files import FileStep
 from raft_actors.peer.snapshots.job import ASK_AGAIN_MS, SLICES_AHEAD_MAX, STALL_TIMEOUT_MS
 from raft_actors.peer.snapshots.manager import RETRY_MS
-from raft_actors.protocol.slices import INLINE_BYTES_MAX
+from raft_actors.protocol.slices import INLINE_BYTES_MAX, INLINE_RUN
 from tests.support.core.builders import (
     CLUSTER_ID,
     append,
@@ -282,6 +282,49 @@ class TestLostSlices:
         bench.deliver_slice(70_000, offset=0).deliver_slice(10, offset=0)
         assert [order.slice_.size for order in bench.stores] == [70_000]
         assert bench.slice_requests[-1] == (70_000, False)
+
+    def test_a_reference_that_arrives_ends_the_doubling_of_the_inline_runs(self) -> None:
+        bench = Bench().taking()
+        for _ in range(3):
+            bench.lose_slice().poll(ASK_AGAIN_MS)
+            for _ in range(INLINE_RUN):
+                bench.deliver_slice().written()
+            assert bench.slice_requests[-1][1]
+            bench.deliver_slice().written()
+
+
+class TestLostCalls:
+    """A call to the leader can be lost. That is no reason for small slices."""
+
+    LAST = EntryId(1, 20)
+
+    def test_an_unusually_slow_request_is_repeated_and_only_the_longest_timeout_makes_it_inline(self) -> None:
+        bench = Bench().fetching().poll(20).deliver_slice(last=self.LAST).written()
+        for timeout_ms in (200, 400, 800, 1600, 2000):
+            count = len(bench.slice_requests)
+            assert len(bench.poll(timeout_ms - 1).slice_requests) == count
+            assert bench.poll(1).slice_requests[count:] == [(10, timeout_ms < 2000)]
+
+    def test_on_a_narrow_link_no_large_slice_is_requested_twice_and_they_become_rarer(self) -> None:
+        bench = Bench().fetching()
+        for run in (INLINE_RUN, 2 * INLINE_RUN, 4 * INLINE_RUN):
+            count = len(bench.slice_requests)
+            bench.poll(2 * DEADLINE_MS - 1).poll(1)
+            for _ in range(run):
+                bench.poll(25).deliver_slice(last=self.LAST).written()
+            assert [by_reference for _, by_reference in bench.slice_requests[count:]] == [False] * run + [True]
+
+    @pytest.mark.parametrize("after_ms", [0, 2 * DEADLINE_MS])
+    def test_a_failed_call_is_repeated_by_reference_even_if_it_had_timed_out(self, after_ms: int) -> None:
+        bench = Bench().fetching().poll(after_ms)
+        bench.manager.call_failed(bench.job, bench.ports.fetched[0][2], bench.now_ms)
+        count = len(bench.slice_requests)
+        assert bench.poll(ASK_AGAIN_MS).slice_requests[count:] == [(0, True)]
+
+    def test_the_late_failure_of_an_earlier_slice_repeats_nothing(self) -> None:
+        bench = Bench().fetching().poll(500).deliver_slice(last=self.LAST)
+        bench.manager.call_failed(bench.job, bench.ports.fetched[0][2], bench.now_ms)
+        assert len(bench.poll(ASK_AGAIN_MS).slice_requests) == 2
 
 
 class TestAbandoningAJob:

@@ -48,7 +48,7 @@ class TestFetchingASnapshotSlice:
         assert self.answered(None) == [SliceLost.GONE]
 
     @pytest.mark.parametrize("death", [ActorDiedError(), OutOfMemoryError("killed")], ids=["died", "out of memory"])
-    def test_a_failed_call_means_that_the_slice_is_lost(
+    def test_a_failed_call_is_told_from_a_lost_reference(
         self, death: Exception, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         looked_up: Queue[str] = Queue()
@@ -61,7 +61,7 @@ class TestFetchingASnapshotSlice:
         told: Queue[Fetched] = Queue()
         while looked_up.empty():  # a handle that is of no use any more is looked up again
             peers.fetch(MemberId(1), b"request", told.put)
-            assert told.get(timeout=20.0) is SliceLost.LOST
+            assert told.get(timeout=20.0) is SliceLost.CALL_FAILED
         peers.close()
 
     def test_bytes_are_delivered_when_their_reference_resolves(self) -> None:
