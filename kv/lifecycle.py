@@ -345,8 +345,8 @@ def shutdown(
 ) -> None:
     """Stops every member and the keeper cleanly.
 
-    A member with a long log first takes a snapshot, so that the next start is quick. The shutdown waits while that
-    snapshot makes progress, and prints the progress to stderr after 3 s.
+    A member first takes a snapshot if its newest one is gone, or if a long log would slow the next start. The shutdown
+    waits while that snapshot makes progress, and prints the progress to stderr after 3 s.
 
     A recorded run is completed. Its path and node are logged as a warning, also if the recorder has died.
 
@@ -364,6 +364,8 @@ def shutdown(
         FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
         Superseded: Like `FlushFailed`, but the cause is that another cluster has taken over the archive.
         PeerFailed: Members had recorded failures. They are stopped regardless.
+        StorageError: Files of a majority of the members are gone, and cannot be written again. The store still
+            runs, because its memory may be the last copy. `flush=False` stops it regardless.
         HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
             again.
         ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.

@@ -340,7 +340,8 @@ def _member_status(name: str, member_id: int) -> MemberStatus:
 @click.option(
     "--no-flush",
     is_flag=True,
-    help="Stop without uploading the latest writes to the archive, for example if the bucket is unreachable.",
+    help="Stop without uploading the latest writes to the archive, for example if the bucket is unreachable, "
+    "and even if the members' files are gone.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before --delete-data.")
 def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> None:

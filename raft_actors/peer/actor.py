@@ -235,6 +235,7 @@ class RayPeer(Peer):
     # These methods of `Peer` run in a concurrency group too.
     peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
+    check_files = ray.method(concurrency_group="snapshots")(Peer.check_files)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
     shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
     # Not in "save", whose one thread may still wait for a snapshot that the shutdown has given up.

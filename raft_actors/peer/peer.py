@@ -78,6 +78,7 @@ from raft_actors.recording.recorder import Recorder
 from raft_actors.retry import Backoff
 from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
+from raft_actors.storage.wal import FileStorage
 
 if TYPE_CHECKING:
     from raft_actors.peer.daemons.upload import UploadDaemon
@@ -563,6 +564,19 @@ class Peer:
         to do so. The keeper asks the leader until the answer is True, before it replaces a member with a bad disk."""
         runtime = self.runtime
         return runtime is not None and runtime.renew_snapshot(LogIndex(int(after)))
+
+    def check_files(self) -> str | None:
+        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer does not
+        run. If the newest snapshot cannot be opened, the peer begins to write another."""
+        runtime, storage = self.runtime, self._storage
+        if runtime is None or storage is None:
+            return None
+        try:
+            if isinstance(storage, FileStorage) and not storage.has_log_file():
+                return "its log file is gone"
+        except OSError as failure:
+            return f"its data directory cannot be listed ({failure})"
+        return runtime.check_snapshot()
 
     def shorten_replay(self, timeout_s: float) -> None:
         """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""

@@ -231,6 +231,11 @@ class FileStorage:
     def open_snapshot(self, index: LogIndex) -> SnapshotReader:
         return SnapshotReader(self._directory, self._name_of(index))
 
+    def has_log_file(self) -> bool:
+        """Whether the segment that is being written still has its name. Any thread may ask. Raises OSError."""
+        name = segment_name(self._log_files[-1].number)
+        return name in self._files.list_names(self._directory.descriptor)
+
     def compact(self, to: LogIndex) -> None:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.
 

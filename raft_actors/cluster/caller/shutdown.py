@@ -1,9 +1,9 @@
 """Shuts a group down, whatever state the group is in. Works from any driver, task or actor.
 
-`stop_group` removes injected faults, tells the *keeper* (the actor that supervises the members) to stop restarting
-them, uploads the last writes if the group has an archive, stops the members, deletes their data if asked to, and
-finally kills the keeper. Before the upload, the members take a snapshot: those of a user's class always
-(final_snapshot.py), and those of a store if their log is long.
+`stop_group` removes injected faults, checks the members' files (lost_files.py), tells the *keeper* (the actor that
+supervises the members) to stop restarting them, uploads the last writes if the group has an archive, stops the members,
+deletes their data if asked to, and finally kills the keeper. Before the upload, the members take a snapshot: those of a
+user's class always (final_snapshot.py), and those of a store if their log is long.
 
 Two other things can happen during a shutdown, and the code checks for both between its steps:
 
@@ -29,6 +29,7 @@ from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import members_with_actors, peers_of, peers_were_made_with, servers_of
 from raft_actors.cluster.caller.final_snapshot import FinalSnapshot
 from raft_actors.cluster.caller.flushing import end_archive
+from raft_actors.cluster.caller.lost_files import SNAPSHOT_S_MAX, renew_lost_files, require_majority
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.deadline import Deadline
@@ -65,8 +66,6 @@ are extended after a restart by the time that had passed since the last entry.""
 CATCH_UP_S: Final = 1.0
 """Seconds that the leader gets to replicate its last entries to the *standbys*: the voters that a majority
 does not need, which get their entries with a delay."""
-SNAPSHOT_S_MAX: Final = 86_400.0
-"""Seconds for which a peer waits for a requested snapshot at most. Its caller gives up when the snapshot stalls."""
 END_FAULTS_S: Final = 15.0
 """Seconds that the fault injector gets to remove and record its active faults, even on unresponsive machines."""
 NAME_WAIT_S: Final = 10.0
@@ -105,7 +104,8 @@ def stop_group(
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
-    be uploaded to the archive.
+    be uploaded to the archive. Raises `StorageError`, and stops no member, if `flush` is set and a majority lacks files
+    that it cannot write again.
     """
     require_ray()
     check_group(group)
@@ -117,6 +117,13 @@ def stop_group(
     if not is_there:
         raise unknown_store(group)
     note_change()
+    if has_quorum and not delete_data:
+        peers = peers_of(group)
+        with printed_progress(group, None, "checking the members' files", lambda: "files checked") as report:
+            lost_files = renew_lost_files(group, peers, flush_timeout_s, report)
+        if flush:
+            require_majority(group, len(peers), lost_files)
+        failures += lost_files
     try:
         with printed_progress(group, None, "", lambda: "stopped") as report:
             member_failures, unflushed = _stop_keeper_and_members(

@@ -56,6 +56,16 @@ class SliceServer:
             self._queue_job(partial(self._renew_or_fail, request, str(damage)))
             return None
 
+    def check(self, index: LogIndex) -> str | None:
+        """Returns why this snapshot cannot be opened, and has it renewed. None if it can."""
+        try:
+            self._storage.open_snapshot(index).close()
+        except (StorageError, OSError) as damage:
+            why = "its file is gone" if isinstance(damage, SnapshotGone) else str(damage)
+            self._queue_job(lambda engine: engine.snapshots.unreadable(index, why))
+            return f"its snapshot of index {index} cannot be opened ({why})"
+        return None
+
     def _open(self, index: LogIndex) -> SnapshotSource:
         """A missing file is normal once a newer snapshot has replaced it. The newest snapshot's file is renewed."""
         try:

@@ -13,9 +13,9 @@ import ray
 from raft_actors import faults, kv
 from raft_actors.cluster.caller import shutdown
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, PeerFailed, UnknownStore
+from raft_actors.errors import ConfigError, PeerFailed, StorageError, UnknownStore
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
-from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process
+from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process, leader_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -53,6 +53,57 @@ def test_shutdown_takes_a_snapshot_of_a_long_log(group_name: str, data_dir: str)
     kv.shutdown(group_name)
     (snapshot,) = Path(data_dir).glob(f"{group_name}/0/*.snap")
     assert snapshot.stat().st_size > 1_200_000
+
+
+def delete_files(data_dir: str, pattern: str) -> None:
+    files = list(Path(data_dir).glob(pattern))
+    assert files
+    for file in files:
+        file.unlink()
+
+
+def save_twice(group: str, member_id: int) -> None:
+    """Leaves an idle log that ends at the newest snapshot, and is of no use without one."""
+    peer = ray.get_actor(peer_name(group, MemberId(member_id)), namespace=NAMESPACE)
+    for number in range(2):
+        kv.connect(group).put("a", number)
+        index = max(member.commit_index or 0 for member in kv.status(group).members)
+        eventually(lambda: ray.get(peer.save_snapshot.remote()) >= index)  # noqa: B023
+
+
+def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
+    store = kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG)
+    save_twice(group_name, 0)
+    delete_files(data_dir, "*/0/*.snap")
+    obstacles = [Path(data_dir, group_name, "0", f"snap-{index:020d}-00000001.snap.new") for index in range(200)]
+    for obstacle in obstacles:
+        obstacle.mkdir()
+    with pytest.raises(StorageError, match=r"was not shut down.*file is gone.*no snapshot was taken"):
+        kv.shutdown(group_name)
+    assert store.get("a") == 1
+    for obstacle in obstacles:
+        obstacle.rmdir()
+    kv.shutdown(group_name)
+    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
+
+    delete_files(data_dir, "*/0/log-*")
+    with pytest.raises(StorageError, match=r"log file is gone.*save a backup"):
+        kv.shutdown(group_name)
+    backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
+    kv.shutdown(group_name, delete_data=True)
+    assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=data_dir).get("a") == 1
+
+
+@pytest.mark.slow_cluster
+def test_an_idle_follower_replaces_its_deleted_snapshot(group_name: str, data_dir: str) -> None:
+    kv.start(group_name, members=2, data_dir=data_dir, config=CONFIG)
+    follower = 1 - leader_of(group_name)
+    save_twice(group_name, follower)
+    delete_files(data_dir, f"*/{follower}/*.snap")
+    kv.shutdown(group_name)
+    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
 
 def test_a_start_during_a_shutdown_waits_and_creates_a_new_store(

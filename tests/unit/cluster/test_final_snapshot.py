@@ -14,7 +14,7 @@ from raft_actors.cluster import deadline
 from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
 from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.errors import PeerFailed
+from raft_actors.errors import PeerFailed, StorageError
 from raft_actors.peer.replays import ClosedLog
 from raft_actors.peer.snapshots import NotSaved, Saved
 
@@ -173,6 +173,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     fake = Mock()
     fake._paths_of.return_value, fake.find_actor.return_value = {"has_user_class": True}, None
     fake._end_members.return_value, fake._stop_injector_and_recorder.return_value = [], []
+    fake.renew_lost_files.return_value, fake.peers_of.return_value = [], dict.fromkeys(range(3))
     lookups = "require_ray", "find_actor", "members_with_actors", "peers_of", "servers_of", "_paths_of"
     for name in (
         *lookups,
@@ -182,6 +183,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
         "_end_members",
         "_shorten_replay",
         "FinalSnapshot",
+        "renew_lost_files",
     ):
         monkeypatch.setattr(shutdown, name, getattr(fake, name))
     return fake
@@ -192,6 +194,16 @@ def test_a_recovery_stops_the_group_without_any_snapshot(steps: Mock, monkeypatc
     disaster_recovery.stop_without_quorum("bank")
     assert steps._end_members.call_args.kwargs == {"final": None}
     assert not steps._shorten_replay.called
+
+
+@pytest.mark.parametrize(("count", "flush", "stops"), [(1, True, True), (2, True, False), (3, False, True)])
+def test_lost_files_are_reported_and_those_of_a_majority_keep_the_store_running(
+    steps: Mock, count: int, flush: bool, stops: bool
+) -> None:
+    steps.renew_lost_files.return_value = ["its log file is gone"] * count
+    with pytest.raises(PeerFailed if stops else StorageError, match="its log file is gone"):
+        shutdown.stop_group("bank", delete_data=False, flush=flush)
+    assert steps._end_members.called == steps.end_clients.called == stops
 
 
 def test_a_diverged_member_is_to_be_replaced_after_the_next_start(steps: Mock) -> None:

@@ -1,0 +1,77 @@
+"""The first step of a shutdown: make sure that the members have the files from which the next start resumes.
+
+Suppose that a cleaning job has deleted a member's snapshots. The member still works, because its state is in memory,
+but a shutdown would destroy that last copy. So the member first writes another snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import ray
+from ray.exceptions import RayError, RayTaskError
+
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.core.configuration import majority
+from raft_actors.core.types import MemberId
+from raft_actors.errors import StorageError
+from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
+
+ASK_TIMEOUT_S: Final = 5.0
+POLL_S: Final = 0.5
+STALL_S: Final = 30.0
+"""Seconds without progress after which a new snapshot is no longer waited for."""
+SNAPSHOT_S_MAX: Final = 86_400.0
+"""Seconds for which a peer waits for a requested snapshot at most. Its caller gives up when the snapshot stalls."""
+
+
+def renew_lost_files(
+    group: str, peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, report: Callable[[str], None]
+) -> list[str]:
+    """Has each member that lacks a file write a snapshot. Returns a message for each member that still lacks one."""
+    lacking = {each: peers[each] for each in _check_files(peers)}
+    if not lacking:
+        return []
+    calls = {each: begin(peer, "save_snapshot", SNAPSHOT_S_MAX) for each, peer in lacking.items()}
+    begun = [call for call in calls.values() if call is not None]
+    deadline, work = Deadline(timeout_s, STALL_S), MemberWork(group)
+    while len(wait_for_all(begun, POLL_S)) < len(begun) and not deadline.has_passed and deadline.stalled_s < STALL_S:
+        for peer in peers.values():  # a new snapshot needs a higher index, and only the leader can append an entry
+            begin(peer, "propose", b"")
+        report(f"shutting down: {work.poll(deadline) or 'replacing a lost snapshot'}")
+    still_lacking = _check_files(lacking, silent="it lacked a file, and no longer answers")
+    return [
+        f"member {each} may be unable to start again, because {why}{_outcome(calls[each])}"
+        for each, why in still_lacking.items()
+    ]
+
+
+def require_majority(group: str, member_count: int, failures: list[str]) -> None:
+    """Raises `StorageError` if so many members lack files that the others are no majority."""
+    if failures and member_count - len(failures) < majority(member_count):
+        raise StorageError(
+            f"store {group!r} was not shut down, because that could lose its state: {'; '.join(failures)}. Fix the "
+            "cause, and repeat the shutdown. Or save a backup with `raft-kv snapshot save`, shut down with "
+            "delete_data=True, and restore the backup. To stop the store regardless, use flush=False"
+        )
+
+
+def _check_files(peers: Mapping[MemberId, Any], silent: str | None = None) -> dict[MemberId, str]:
+    """Returns what each member lacks. `silent` stands for the answer of a member that gives none."""
+    answers = answers_of({each: begin(peer, "check_files") for each, peer in peers.items()}, ASK_TIMEOUT_S, silent)
+    return {each: why for each, why in answers.items() if why is not None}
+
+
+def _outcome(saving: Any) -> str:
+    """Returns a clause on a call of `save_snapshot` that has not succeeded; else ""."""
+    try:
+        if saving is not None:
+            ray.get(saving, timeout=ANSWERED_S)
+    except RayTaskError as failure:
+        return f", and {failure.cause}"
+    except RayError:
+        return ", and it has not completed a new snapshot in time"
+    return ""
