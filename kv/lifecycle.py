@@ -356,7 +356,7 @@ def shutdown(
         flush: Whether a store with a `storage_path` first stops accepting writes, uploads all acknowledged writes, and
             checks that the archive can be restored. With `delete_data`, the check also reads the newest state. Data
             that is missing from the archive is uploaded again.
-        flush_timeout_s: Seconds that this upload and check may take; the snapshot may take as long again. By default,
+        flush_timeout_s: Seconds that this upload and check may take; each snapshot may take as long again. By default,
             each gives up only after 30 s without progress, and the snapshot of your own class after ten minutes.
             None: the upload has no limit.
 
@@ -364,7 +364,7 @@ def shutdown(
         FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
         Superseded: Like `FlushFailed`, but the cause is that another cluster has taken over the archive.
         PeerFailed: Members had recorded failures. They are stopped regardless.
-        StorageError: Files of a majority of the members are gone, and cannot be written again. The store still
+        StorageError: Members' files are gone, and the others could not start again alone. The store still
             runs, because its memory may be the last copy. `flush=False` stops it regardless.
         HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
             again.

@@ -25,6 +25,9 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.codec import Codec
 
+DOWN_MS: Final = 2_000
+"""Silence towards the leader after which a member counts as down."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberView:
@@ -40,6 +43,10 @@ class MemberView:
     """Time since the member last answered, counted from the leader's election at the earliest; None if empty."""
     has_answered: bool
     """Whether the member has answered this leader since the election."""
+
+    @property
+    def is_down(self) -> bool:
+        return self.silent_ms is None or self.silent_ms >= DOWN_MS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -571,12 +571,14 @@ class Peer:
         runtime, storage = self.runtime, self._storage
         if runtime is None or storage is None:
             return None
+        stored = runtime.engine.snapshots.stored
+        index = LogIndex(0) if stored is None else stored.last.index
         try:
-            if isinstance(storage, FileStorage) and not storage.has_log_file():
-                return "its log file is gone"
+            if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
+                return f"its data directory has lost {', '.join(missing)}"
         except OSError as failure:
             return f"its data directory cannot be listed ({failure})"
-        return runtime.check_snapshot()
+        return None if stored is None else runtime.check_snapshot(index)
 
     def shorten_replay(self, timeout_s: float) -> None:
         """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""

@@ -66,7 +66,13 @@ from raft_actors.core.effects import HardState, Record
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId
 from raft_actors.errors import SnapshotFailed, StorageFailed
-from raft_actors.storage.directory import UNFINISHED_SUFFIX, DataDirectory, named_os_errors, open_data_directory
+from raft_actors.storage.directory import (
+    IDENTITY,
+    UNFINISHED_SUFFIX,
+    DataDirectory,
+    named_os_errors,
+    open_data_directory,
+)
 from raft_actors.storage.files import READ, Files, closed_after
 from raft_actors.storage.interface import DiskUsage, Reading, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
@@ -231,10 +237,15 @@ class FileStorage:
     def open_snapshot(self, index: LogIndex) -> SnapshotReader:
         return SnapshotReader(self._directory, self._name_of(index))
 
-    def has_log_file(self) -> bool:
-        """Whether the segment that is being written still has its name. Any thread may ask. Raises OSError."""
-        name = segment_name(self._log_files[-1].number)
-        return name in self._files.list_names(self._directory.descriptor)
+    def missing_files(self, snapshot_index: LogIndex) -> list[str]:
+        """Returns the files that a start from this snapshot would need beside it, and that are gone.
+
+        Any thread may ask. Raises OSError.
+        """
+        log_files = list(self._log_files)
+        segments = [segment_name(each.number) for each in log_files[first_needed(log_files, snapshot_index) :]]
+        names = self._files.list_names(self._directory.descriptor)
+        return [name for name in (IDENTITY, *segments) if name not in names]
 
     def compact(self, to: LogIndex) -> None:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.

@@ -417,7 +417,7 @@ class Group(Closing):
             FlushFailed: The last writes could not be uploaded. The members are stopped, and nothing is deleted.
             Superseded: Like `FlushFailed`, but the cause is that another cluster has taken over the archive.
             PeerFailed: Members had recorded failures. They are stopped regardless.
-            StorageError: Files of a majority of the members are gone, and cannot be written again. The store still
+            StorageError: Members' files are gone, and the others could not start again alone. The store still
                 runs, because its memory may be the last copy. `flush=False` stops it regardless.
             ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         """

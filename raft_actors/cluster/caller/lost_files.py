@@ -13,6 +13,7 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.actors import ask_membership
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.core.configuration import majority
@@ -30,11 +31,11 @@ SNAPSHOT_S_MAX: Final = 86_400.0
 
 def renew_lost_files(
     group: str, peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, report: Callable[[str], None]
-) -> list[str]:
+) -> dict[MemberId, str]:
     """Has each member that lacks a file write a snapshot. Returns a message for each member that still lacks one."""
     lacking = {each: peers[each] for each in _check_files(peers)}
     if not lacking:
-        return []
+        return {}
     calls = {each: begin(peer, "save_snapshot", SNAPSHOT_S_MAX) for each, peer in lacking.items()}
     begun = [call for call in calls.values() if call is not None]
     deadline, work = Deadline(timeout_s, STALL_S), MemberWork(group)
@@ -43,19 +44,22 @@ def renew_lost_files(
             begin(peer, "propose", b"")
         report(f"shutting down: {work.poll(deadline) or 'replacing a lost snapshot'}")
     still_lacking = _check_files(lacking, silent="it lacked a file, and no longer answers")
-    return [
-        f"member {each} may be unable to start again, because {why}{_outcome(calls[each])}"
+    return {
+        each: f"member {each} may be unable to start again, because {why}{_outcome(calls[each])}"
         for each, why in still_lacking.items()
-    ]
+    }
 
 
-def require_majority(group: str, member_count: int, failures: list[str]) -> None:
-    """Raises `StorageError` if so many members lack files that the others are no majority."""
-    if failures and member_count - len(failures) < majority(member_count):
+def require_majority(group: str, peers: Mapping[MemberId, Any], failures: Mapping[MemberId, str]) -> None:
+    """Raises `StorageError` unless a majority of the voters runs, and is not among the `failures`."""
+    view = ask_membership(peers)
+    voters = [] if view is None else [each for each in view.members if each.voter]
+    intact = [each for each in voters if each.member_id not in failures and not each.is_down]
+    if not voters or len(intact) < majority(len(voters)):
         raise StorageError(
-            f"store {group!r} was not shut down, because that could lose its state: {'; '.join(failures)}. Fix the "
-            "cause, and repeat the shutdown. Or save a backup with `raft-kv snapshot save`, shut down with "
-            "delete_data=True, and restore the backup. To stop the store regardless, use flush=False"
+            f"store {group!r} was not shut down, because that could lose its state: {'; '.join(failures.values())}. "
+            "Fix the cause, and repeat the shutdown. Or save a backup with `raft-kv snapshot save`, stop the store "
+            "regardless with flush=False, and restore the backup into another data_dir"
         )
 
 

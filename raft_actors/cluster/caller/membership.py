@@ -13,7 +13,7 @@ The keeper creates and kills the actors on the nodes. The calls in this module w
 
 A member votes as soon as its peer has the log, but its server may need minutes more to load the snapshot. A leader
 without a server answers no client. So a member is *ready* only when its server has applied what was committed when the
-wait began. No call returns a new member, or makes a member the leader, before it is ready.
+wait began. `add` and `replace` wait for that, and so does a call that asks for a transfer of leadership.
 
 `Members._change` is that retry loop, and `Members._fill` is that wait. A *view* is the leader's answer about the
 current configuration (`Membership`). A *move* is a pair of member ids: the keeper adds the second member on another
@@ -104,6 +104,7 @@ NOT_PERSISTENT: Final = (
     "mount a volume there, or start the store with a storage_path"
 )
 """Why no member may move to a node. It is formatted with the node's `NodeReport`."""
+_KEEPS_FAILING: Final = "its server keeps failing"
 _NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 
 TIMEOUT_S: Final = 10.0
@@ -113,8 +114,6 @@ ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.1
 FILL_POLL_S: Final = 0.3
 TRANSFER_TIMEOUT_S: Final = 3.0
-DOWN_MS: Final = 2_000
-"""Silence towards the leader after which a voter counts as down, so that no call waits for its server."""
 Progress = Callable[[str], None]
 """Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
 DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
@@ -414,7 +413,8 @@ class Members:
         member = self._find_member(member_id, change_deadline_s)
         if member.voter:
             _require_others(self._view(change_deadline_s), member)  # check before leadership is moved
-            self._stop_leading(member.member_id, change_deadline_s)
+            self._stop_leading(member.member_id, deadline.at_s)
+            change_deadline_s = min(deadline.at_s, time.monotonic() + TIMEOUT_S)
 
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, member, keep_slot=True)
@@ -664,7 +664,7 @@ class Members:
             voters = [each for each in voters if to in (None, each.member_id)]
             voters.sort(key=lambda each: (each.lag, each.silent_ms))
             reasons = []
-            for voter in (each for each in voters if (each.silent_ms or 0) < DOWN_MS):
+            for voter in (each for each in voters if not each.is_down):
                 if (why := self._why_not_ready(voter.member_id, commit_index, deadline_s)) is None:
                     return voter.directory_id
                 reasons.append(f"member {voter.member_id}: {why}")
@@ -673,7 +673,7 @@ class Members:
             if time.monotonic() > deadline_s:
                 raise TransferFailed(
                     f"member {leader} still leads store {self._group!r}, because no successor could serve clients yet "
-                    f"({'; '.join(reasons)}): try again with a larger timeout_s",
+                    f"({'; '.join(reasons)}): fix a server that fails, or wait for a slow one with a larger timeout_s",
                     outcome="not_done",
                 )
             time.sleep(POLL_S)
@@ -686,7 +686,9 @@ class Members:
         if server is None:
             return "its server does not answer"
         if not server["attached"]:
-            return server["failure"] or f"its server is not ready ({server['error'] or 'it is starting'})"
+            if server["failure"]:
+                return f"{_KEEPS_FAILING}: {server['failure']}"
+            return f"its server is not ready: {server['error'] or 'it is starting'}"
         if server["applied_index"] < commit_index:
             return f"its server has applied {server['applied_index']} of {commit_index} log entries"
         return None
@@ -744,10 +746,10 @@ class Members:
             if sentence != reported:
                 report(sentence)
             reported = sentence
-            if deadline.has_passed:
+            if deadline.has_passed or why.startswith(_KEEPS_FAILING):
                 raise MembershipError(
-                    f"member {member_id} of store {self._group!r} votes, but cannot serve clients yet, and the timeout "
-                    f"has passed ({why}): do not repeat this call, and follow the member with `raft-kv status`",
+                    f"member {member_id} of store {self._group!r} votes, but cannot serve clients yet ({why}): do not "
+                    "repeat this call, and follow the member with `raft-kv status`",
                     outcome="unknown",
                 )
             time.sleep(POLL_S)

@@ -104,8 +104,8 @@ def stop_group(
 
     An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
-    be uploaded to the archive. Raises `StorageError`, and stops no member, if `flush` is set and a majority lacks files
-    that it cannot write again.
+    be uploaded to the archive. Raises `StorageError`, and stops no member, if `flush` is set and lost files leave no
+    majority that could start again.
     """
     require_ray()
     check_group(group)
@@ -121,9 +121,9 @@ def stop_group(
         peers = peers_of(group)
         with printed_progress(group, None, "checking the members' files", lambda: "files checked") as report:
             lost_files = renew_lost_files(group, peers, flush_timeout_s, report)
-        if flush:
-            require_majority(group, len(peers), lost_files)
-        failures += lost_files
+        if lost_files and flush:
+            require_majority(group, peers, lost_files)
+        failures += lost_files.values()
     try:
         with printed_progress(group, None, "", lambda: "stopped") as report:
             member_failures, unflushed = _stop_keeper_and_members(

@@ -89,16 +89,25 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
     delete_files(data_dir, "*/0/log-*")
-    with pytest.raises(StorageError, match=r"log file is gone.*save a backup"):
+    delete_files(data_dir, "*/0/IDENTITY")
+    with pytest.raises(StorageError, match=r"has lost IDENTITY, log-.*save a backup"):
         kv.shutdown(group_name)
     backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
-    kv.shutdown(group_name, delete_data=True)
-    assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=data_dir).get("a") == 1
+    with pytest.raises(PeerFailed, match="has lost IDENTITY"):
+        kv.shutdown(group_name, flush=False)
+    assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/new").get("a") == 1
 
 
 @pytest.mark.slow_cluster
-def test_an_idle_follower_replaces_its_deleted_snapshot(group_name: str, data_dir: str) -> None:
-    kv.start(group_name, members=2, data_dir=data_dir, config=CONFIG)
+def test_a_snapshot_makes_up_for_an_old_segment_and_for_an_idle_followers_snapshot(
+    group_name: str, data_dir: str
+) -> None:
+    kv.start(group_name, members=2, data_dir=data_dir, config=CONFIG).put("b", 2)
+    kv.shutdown(group_name)
+    kv.start(group_name, data_dir=data_dir, config=CONFIG).put("c", 3)
+    delete_files(data_dir, "*/*/log-00000001.seg")
+    kv.shutdown(group_name)
+    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("b") == 2
     follower = 1 - leader_of(group_name)
     save_twice(group_name, follower)
     delete_files(data_dir, f"*/{follower}/*.snap")

@@ -11,7 +11,7 @@ import pytest
 
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import deadline
-from raft_actors.cluster.caller import disaster_recovery, final_snapshot, shutdown
+from raft_actors.cluster.caller import disaster_recovery, final_snapshot, lost_files, shutdown
 from raft_actors.cluster.caller.final_snapshot import STALL_S, FinalSnapshot
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import PeerFailed, StorageError
@@ -173,7 +173,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     fake = Mock()
     fake._paths_of.return_value, fake.find_actor.return_value = {"has_user_class": True}, None
     fake._end_members.return_value, fake._stop_injector_and_recorder.return_value = [], []
-    fake.renew_lost_files.return_value, fake.peers_of.return_value = [], dict.fromkeys(range(3))
+    fake.renew_lost_files.return_value = {}
     lookups = "require_ray", "find_actor", "members_with_actors", "peers_of", "servers_of", "_paths_of"
     for name in (
         *lookups,
@@ -196,11 +196,17 @@ def test_a_recovery_stops_the_group_without_any_snapshot(steps: Mock, monkeypatc
     assert not steps._shorten_replay.called
 
 
-@pytest.mark.parametrize(("count", "flush", "stops"), [(1, True, True), (2, True, False), (3, False, True)])
-def test_lost_files_are_reported_and_those_of_a_majority_keep_the_store_running(
-    steps: Mock, count: int, flush: bool, stops: bool
+@pytest.mark.parametrize(
+    ("others", "flush", "stops"),
+    [("voter voter", True, True), ("voter learner", True, False), ("voter down", True, False), ("", False, True)],
+)
+def test_lost_files_are_reported_and_keep_the_store_running_unless_a_majority_is_intact(
+    steps: Mock, monkeypatch: pytest.MonkeyPatch, others: str, flush: bool, stops: bool
 ) -> None:
-    steps.renew_lost_files.return_value = ["its log file is gone"] * count
+    kinds = enumerate(["voter", *others.split()])
+    members = [Mock(member_id=number, voter=kind != "learner", is_down=kind == "down") for number, kind in kinds]
+    monkeypatch.setattr(lost_files, "ask_membership", lambda _: Mock(members=members))
+    steps.renew_lost_files.return_value = {0: "its log file is gone"}
     with pytest.raises(PeerFailed if stops else StorageError, match="its log file is gone"):
         shutdown.stop_group("bank", delete_data=False, flush=flush)
     assert steps._end_members.called == steps.end_clients.called == stops

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -257,6 +259,13 @@ class TestLeaderTransfer:
         with pytest.raises(TransferFailed, match=r"member 0 still leads.*member 3: it loads") as rejection:
             getattr(group, call)(member_id, timeout_s=0.01)
         assert (rejection.value.outcome, group.transfers) == ("not_done", 0)
+
+    def test_the_replacement_of_a_leader_waits_for_a_successor_for_its_whole_timeout(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(Leader, "_stop_leading", stop_leading := Mock())
+        three().replace(0, timeout_s=600)
+        assert stop_leading.call_args.args[1] > time.monotonic() + 500
 
     def test_the_transfer_fails_at_its_deadline(self) -> None:
         with pytest.raises(TransferFailed, match="to member 2 instead of member 3") as rejection:

@@ -229,6 +229,12 @@ def test_a_new_voter_is_waited_for_until_its_server_has_the_state(member: SlowMe
     assert (late.value.outcome, late.value.retryable) == ("unknown", False)  # another `replace` would wipe it again
 
 
+def test_a_server_that_keeps_failing_is_not_waited_for(member: SlowMember) -> None:
+    member.server_at = lambda _: {"attached": False, "failure": "KeyError in restore"}
+    with pytest.raises(MembershipError, match="KeyError in restore"):
+        member.join(math.inf)
+
+
 def test_a_new_member_that_falls_further_behind_makes_no_progress(member: SlowMember) -> None:
     member.status_at = lambda now_s: {"last_index": now_s}
     member.lag_at = lambda now_s: now_s
