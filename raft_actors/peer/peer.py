@@ -76,6 +76,7 @@ from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
 from raft_actors.recording.recorder import Recorder
 from raft_actors.retry import Backoff
+from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
 
@@ -358,9 +359,9 @@ class Peer:
         try:
             with self._write_watch:
                 storage.write_genesis(genesis)
-        except StorageFailed as failure:
-            self._fail(str(failure), failure)
-            return str(failure)
+        except Exception as failure:  # after any error, the write must not be repeated
+            self._fail(describe(failure), failure)
+            return describe(failure)
         finally:
             written.set()
         with self._lock:
@@ -660,6 +661,8 @@ class Peer:
         running: RunningRow = {} if runtime is None else status_of_running(runtime)
         if self._dropped_archive is not None:
             running["dropped_archive"] = self._dropped_archive
+        if isinstance(storage := self._storage, LabelledStorage):
+            running["persister_error"] = storage.errors.latest
         if opening_bytes := self._opening_reads.read_bytes:
             running["opening_bytes"] = opening_bytes
         return {**self.describe(), **running}

@@ -127,6 +127,8 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     opening_bytes: int
     """While the peer opens its directory, this field alone is set: the bytes that the present attempt has read."""
     snapshot_error: str | None
+    persister_error: str | None
+    """The latest error of a user's storage, for a while. It is not in `error`, for which the keeper would wait."""
     divergence: str | None
     """Why this leader is in doubt (delivery/state_hash.py), and what to do."""
     pressure: str

@@ -7,6 +7,7 @@ The public names are for a persister of your own, which you pass as `raft_actors
 - It returns `Recovered` with an `Incarnation`, and may return `DiskUsage`.
 - It raises `StorageFailed` if a write fails, `SnapshotFailed` if a snapshot cannot be written, `SnapshotGone` if a
   snapshot has been replaced, and `SnapshotDamaged` if one cannot be read. Each is a `raft_actors.StorageError`.
+  The member translates an `OSError` of a write, and any other exception of a snapshot, into these.
 """
 
 # Start with interface.py (the durability guarantees), then wal.py (writing the log) and recovery.py (reading it back).

@@ -13,25 +13,48 @@ A crash between the two writes is repaired by the next opening. A persister that
 data, or is another persister, and is rejected.
 
 A persister that creates no folder, such as one in memory, gets no label.
+
+A persister raises the exceptions of its own libraries. They are translated here into those of interface.py, so that the
+peer reacts as it does to the file storage:
+
+    an error in                                    becomes           so the peer
+    writing a snapshot                             SnapshotFailed    takes another snapshot later
+    reading a snapshot                             SnapshotDamaged   takes another one, or else restarts
+    writing or compacting the log, if an OSError   StorageFailed     restarts, and never repeats the write
+    the same, if another exception                 (unchanged)       stops: that may be a bug, which would recur
+    `close`                                        StorageFailed     raises it from `kill`
+    measuring, or discarding a snapshot's handle   (nothing)         continues
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 import stat
-from collections.abc import Callable, Iterator
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Final, NamedTuple
 
-from raft_actors.core.entries import Genesis
-from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
-from raft_actors.errors import DirectoryLocked, StorageError
+from raft_actors.core.effects import Record
+from raft_actors.core.entries import Genesis, SnapshotMeta
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, LogIndex, MemberId
+from raft_actors.errors import (
+    DirectoryLocked,
+    SnapshotDamaged,
+    SnapshotFailed,
+    SnapshotGone,
+    StorageError,
+    StorageFailed,
+)
+from raft_actors.failures import describe
 from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
 from raft_actors.storage.files import DIRECTORY_MODE, Files, closed_after
-from raft_actors.storage.interface import Storage
+from raft_actors.storage.interface import DiskUsage, Recovered, SnapshotSink, SnapshotSource, Storage
 from raft_actors.storage.protection import (
     check_location,
     check_ours,
@@ -40,6 +63,14 @@ from raft_actors.storage.protection import (
     sync_ancestors,
     with_real_parent,
 )
+from raft_actors.storage.snapshots import SnapshotWriter
+
+LOG: Final = logging.getLogger("raft_actors.storage")
+
+LAST_ERROR: Final = "PERSISTER_ERROR"
+"""The file with the persister's latest error, for the next process: a failed write ends this one."""
+ERROR_SHOWN_S: Final = 300.0
+"""Seconds for which the status shows an error of the persister."""
 
 
 class Label(NamedTuple):
@@ -83,8 +114,96 @@ def locked_folder(path: str) -> Iterator[None]:
         yield
 
 
+class PersisterErrors:
+    """Translates a persister's errors, logs them, and remembers the latest for the status. Thread-safe."""
+
+    def __init__(self, path: str, subject: str) -> None:
+        """`subject` begins each log line."""
+        self._path, self._subject = path, subject
+        self._latest, self._latest_s = "", 0.0
+        self._saving = threading.Lock()
+
+    def load(self) -> None:
+        """Reads the error that an earlier process has left."""
+        with suppress(StorageError, OSError):
+            self._latest_s = os.path.getmtime(os.path.join(self._path, LAST_ERROR))
+            self._latest = read_text(Files(), self._path, LAST_ERROR) or ""
+
+    @property
+    def latest(self) -> str | None:
+        return self._latest if self._latest and time.time() - self._latest_s < ERROR_SHOWN_S else None
+
+    @contextmanager
+    def translated(
+        self, method: str, into: type[StorageError] | None, only: type[Exception] = Exception
+    ) -> Iterator[None]:
+        """Encloses a call of the persister. An error of the type `only` is raised as `into`; None: it is swallowed."""
+        try:
+            yield
+        except Exception as failure:
+            if into is SnapshotDamaged and isinstance(failure, SnapshotGone):  # a normal answer to a reader
+                raise
+            sentence = f"the persister has failed in {method}: {describe(failure)}"
+            self._note(sentence, failure)
+            if not isinstance(failure, only):
+                raise
+            if into is not None:
+                raise into(sentence) from failure
+
+    def _note(self, sentence: str, failure: Exception) -> None:
+        is_new = sentence != self.latest
+        self._latest, self._latest_s = sentence, time.time()
+        if is_new:
+            LOG.warning("%s %s", self._subject, sentence, exc_info=failure)
+            with self._saving, suppress(StorageError, OSError):  # the disk may be full, or the folder missing
+                write_text(Files(), self._path, LAST_ERROR, sentence)
+
+
+class PersisterSink:
+    """A snapshot that a persister writes."""
+
+    def __init__(self, sink: SnapshotSink, errors: PersisterErrors) -> None:
+        self._sink, self._errors = sink, errors
+
+    def write(self, chunk: bytes | memoryview) -> None:
+        with self._errors.translated("SnapshotSink.write", SnapshotFailed):
+            self._sink.write(chunk)
+
+    def commit(self, *, read_back: bool = False) -> None:
+        """Only a persister that wraps the file storage can `read_back`."""
+        with self._errors.translated("SnapshotSink.commit", SnapshotFailed):
+            if read_back and isinstance(self._sink, SnapshotWriter):
+                self._sink.commit(read_back=True)
+            else:
+                self._sink.commit()
+
+    def abandon(self) -> None:
+        with self._errors.translated("SnapshotSink.abandon", None):
+            self._sink.abandon()
+
+
+class PersisterSource:
+    """A snapshot that a persister reads."""
+
+    def __init__(self, source: SnapshotSource, errors: PersisterErrors) -> None:
+        self._source, self._errors = source, errors
+
+    @property
+    def meta(self) -> SnapshotMeta:
+        with self._errors.translated("SnapshotSource.meta", SnapshotDamaged):
+            return self._source.meta
+
+    def chunks(self) -> Iterator[bytes]:
+        with self._errors.translated("SnapshotSource.chunks", SnapshotDamaged):
+            yield from self._source.chunks()
+
+    def close(self) -> None:
+        with self._errors.translated("SnapshotSource.close", None):
+            self._source.close()
+
+
 class LabelledStorage:
-    """An open persister, whose folder is locked and labelled. All other calls of `Storage` go to the persister."""
+    """An open persister, whose folder is locked and labelled, and whose errors are translated."""
 
     def __init__(
         self, open_storage: Callable[[], Storage], path: str, group: str, member_id: MemberId, allow_unsafe: bool
@@ -95,6 +214,8 @@ class LabelledStorage:
         self._group, self._member_id, self._allow_unsafe = group, member_id, allow_unsafe
         self._lock = ExitStack()
         self._is_locked = False
+        self._log_bytes = 0
+        self.errors = PersisterErrors(self._path, f"store={group} member={member_id}")
         with ExitStack() as undo:
             undo.callback(self._lock.close)
             with named_os_errors(path):
@@ -104,19 +225,54 @@ class LabelledStorage:
             undo.callback(self._storage.close)
             self._update_label(self._storage.recovered.genesis)
             undo.pop_all()
+        self.errors.load()
         if not self._is_locked:  # the persister keeps nothing here
             with suppress(OSError):
                 os.rmdir(os.path.dirname(self._path))
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._storage, name)
+    @property
+    def recovered(self) -> Recovered:
+        return self._storage.recovered
+
+    @property
+    def log_bytes(self) -> int:
+        with self.errors.translated("log_bytes", None):
+            self._log_bytes = self._storage.log_bytes
+        return self._log_bytes
+
+    def measure(self) -> DiskUsage | None:
+        usage = None
+        with self.errors.translated("measure", None):
+            usage = self._storage.measure()
+        return usage
 
     def write_genesis(self, genesis: Genesis) -> None:
-        self._storage.write_genesis(genesis)
+        with self.errors.translated("write_genesis", StorageFailed, only=OSError):
+            self._storage.write_genesis(genesis)
         self._update_label(genesis)
 
+    def write(self, records: Sequence[Record]) -> None:
+        with self.errors.translated("write", StorageFailed, only=OSError):
+            self._storage.write(records)
+
+    def mark_synced(self) -> None:
+        with self.errors.translated("mark_synced", StorageFailed, only=OSError):
+            self._storage.mark_synced()
+
+    def compact(self, to: LogIndex) -> None:
+        with self.errors.translated("compact", StorageFailed, only=OSError):
+            self._storage.compact(to)
+
+    def begin_snapshot(self, meta: SnapshotMeta) -> SnapshotSink:
+        with self.errors.translated("begin_snapshot", SnapshotFailed):
+            return PersisterSink(self._storage.begin_snapshot(meta), self.errors)
+
+    def open_snapshot(self, index: LogIndex) -> SnapshotSource:
+        with self.errors.translated("open_snapshot", SnapshotDamaged):
+            return PersisterSource(self._storage.open_snapshot(index), self.errors)
+
     def close(self) -> None:
-        with self._lock:
+        with self._lock, self.errors.translated("close", StorageFailed):
             self._storage.close()
 
     def _lock_folder(self) -> bool:

@@ -134,7 +134,7 @@ class MemberStatus:
     incarnation: int | None = None
     uptime_s: float | None = None
     error: str | None = None
-    """What the member is waiting for, or its current error."""
+    """What the member is waiting for, or its current error, or else its persister's error of the last five minutes."""
     failure: str | None = None
     """Why the member has failed, or the exception that keeps repeating in its peer or server. None if the member is
     only waiting."""
@@ -259,8 +259,9 @@ def status_of(answers: MemberAnswers) -> MemberStatus:
     failing = peer if peer.get("failure") else server
     failure = failing.get("failure")
     is_still_retrying = failure and peer.get("state") != "failed"
+    error = peer.get("error") or failure or peer.get("hung_call") or server.get("error") or peer.get("divergence")
     columns |= {
-        "error": peer.get("error") or failure or peer.get("hung_call") or server.get("error") or peer.get("divergence"),
+        "error": error or peer.get("persister_error"),
         "failure": failure,
         "failure_count": failing["failure_count"] if is_still_retrying else 0,
         "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),

@@ -24,6 +24,7 @@ from raft_actors.peer.disk_faults import FAILING, error_number
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
 from raft_actors.protocol.slices import Slice, SliceRequest, StateSlicer, checked
+from raft_actors.storage.custom import PersisterSink
 from raft_actors.storage.interface import SnapshotSink, SnapshotSource, Storage
 from raft_actors.storage.snapshots import SnapshotWriter
 
@@ -99,7 +100,7 @@ class SnapshotFileWriter:
                 case NameSnapshot(job=job, read_back=read_back):
                     if self._sink is None or job != self._job:
                         return FileOrderResult(job=job, step=FileStep.ENDED)
-                    if read_back and isinstance(self._sink, SnapshotWriter):  # a custom storage has no such step
+                    if read_back and isinstance(self._sink, SnapshotWriter | PersisterSink):
                         self._sink.commit(read_back=True)
                     else:
                         self._sink.commit()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import sqlite3
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +15,7 @@ import ray
 import raft_actors
 from raft_actors import faults, kv
 from raft_actors.kv.cli.doctor import examine
-from tests.support.cluster.world import FAST, PATIENCE_S, Tally, eventually, query_member, row_of
+from tests.support.cluster.world import FAST, PATIENCE_S, Tally, eventually, kill_process, query_member, row_of
 from tests.support.storage.persister import SqlitePersister
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
@@ -75,3 +77,46 @@ def test_a_member_is_kept_down_and_wiped(group_name: str, data_dir: str) -> None
         group.membership.replace(0)
         eventually(lambda: json.loads(query_member(group_name, 0, b"") or b"{}") == {"a": 1, "b": 1})
         injector.check()
+
+
+def test_a_passing_error_passes_and_is_shown(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def fail_once(method: str, error: Exception) -> None:
+        with suppress(FileNotFoundError):
+            (tmp_path / method).unlink()
+            raise error
+
+    class Unlucky(SqlitePersister):  # type: ignore[misc]
+        def write(self, records: object) -> None:
+            fail_once("write", OSError(errno.ENOSPC, "No space left on device"))
+            super().write(records)
+
+        def begin_snapshot(self, meta: object) -> object:
+            fail_once("begin_snapshot", sqlite3.OperationalError("database or disk is full"))
+            return super().begin_snapshot(meta)
+
+        def open_snapshot(self, index: int) -> object:
+            fail_once("open_snapshot", sqlite3.OperationalError("database is locked"))
+            return super().open_snapshot(index)
+
+        def close(self) -> None:
+            super().close()
+            fail_once("close", sqlite3.OperationalError("unable to close"))
+
+    group = raft_actors.start(group_name, Tally, members=1, data_dir=data_dir, config=FAST, storage=Unlucky)
+    (tmp_path / "write").touch()
+    group.submit(b"a", timeout_s=PATIENCE_S)
+    eventually(lambda: "failed in write: OSError" in str(row_of(group_name, 0).error))
+
+    (tmp_path / "begin_snapshot").touch()
+    with pytest.raises(raft_actors.OperationError, match="database or disk is full"):
+        ray.get(group.peers[0].save_snapshot.remote())
+    ray.get(group.peers[0].save_snapshot.remote())
+
+    (tmp_path / "open_snapshot").touch()
+    kill_process(row_of(group_name, 0).server_pid)  # its successor reads the snapshot
+    assert json.loads(group.query(b"", timeout_s=PATIENCE_S)) == {"a": 1}
+    eventually(lambda: "database is locked" in str(row_of(group_name, 0).error))
+
+    (tmp_path / "close").touch()
+    with pytest.raises(raft_actors.PeerFailed, match="unable to close"):
+        group.shutdown(delete_data=True)

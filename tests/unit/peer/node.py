@@ -20,7 +20,9 @@ from raft_actors.peer.peer import Peer
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach
-from raft_actors.protocol.entries import cluster_id_of
+from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import cluster_id_of, encode_genesis
+from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
 from raft_actors.storage.interface import Storage
 from tests.simulation.rig.disks import GROUP, directory_id
@@ -195,3 +197,35 @@ def failures_of(peer: Peer) -> list[str]:
     failures: list[str] = raised.value.failures
     assert str(raised.value) == f"member 1: {'; '.join(failures)}"
     return failures
+
+
+def leading(begin: Begin, node: Node) -> Peer:
+    """Returns a lone leader whose application has applied one command."""
+    peer = begin(node, QUICK)
+    wait_for_state(peer, "uninitialised")
+    peer.bootstrap(encode_genesis(genesis(1, directory_ids=lambda _: peer.describe()["directory_id"])))
+    application, runtime = Application(), runtime_of(peer)
+    application.gives = runtime.slice_arrived
+    application.applier.attach(ATTACH.epoch)
+    runtime.server_attaches(ATTACH, application)
+    wait_for(lambda: peer.get_state()[1])
+    peer.propose(join_batches([raw_batch([b"x"])]))
+    wait_for(lambda: application.journal.commands)
+    return peer
+
+
+def can_send_snapshot(peer: Peer, asker: DirectoryId | None = None) -> bool:
+    """Asks for the newest snapshot, as a new member or a server would."""
+    # `save_snapshot` returns in the middle of the engine's step, before the core has the snapshot. A query follows it.
+    runtime_of(peer).query(lambda _: True, int(LONG_S * 1000))
+    state = runtime_of(peer).engine.state
+    request = SliceRequest(
+        cluster_id=state.cluster_id,
+        asker=asker or directory_id(2),
+        term=state.snapshot.last.term,
+        index=state.snapshot.last.index,
+        offset=0,
+        bytes_max=10_000,
+        by_reference=False,
+    )
+    return peer.read_snapshot(SLICE_REQUEST.encode(request)) is not None

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.core.types import DirectoryId
 from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
 from raft_actors.peer import disk_faults
 from raft_actors.peer import peer as peer_module
@@ -18,15 +17,22 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.snapshots import manager
 from raft_actors.protocol.batches import join_batches, raw_batch
-from raft_actors.protocol.entries import encode_genesis
-from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest
 from raft_actors.storage.directory import named_os_errors
 from raft_actors.storage.files import Files
 from raft_actors.storage.interface import Reading, Storage
 from raft_actors.storage.wal import FileStorage
-from tests.simulation.rig.disks import GROUP, directory_id
-from tests.support.peer.running import LONG_S, Application, wait_for
-from tests.unit.peer.node import ATTACH, ONE, QUICK, Begin, Node, error_of, genesis, runtime_of, wait_for_state
+from tests.simulation.rig.disks import GROUP
+from tests.support.peer.running import LONG_S, wait_for
+from tests.unit.peer.node import (
+    ONE,
+    Begin,
+    Node,
+    can_send_snapshot,
+    error_of,
+    leading,
+    runtime_of,
+    wait_for_state,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -67,40 +73,8 @@ class NodeWithFiles(Node):
         return FileStorage.open(str(self.path), group=GROUP, member_id=ONE, reading=reading, **options)
 
 
-def leading(begin: Begin, node: NodeWithFiles) -> Peer:
-    """Returns a lone leader whose application has applied one command."""
-    peer = begin(node, QUICK)
-    wait_for_state(peer, "uninitialised")
-    peer.bootstrap(encode_genesis(genesis(1, directory_ids=lambda _: peer.describe()["directory_id"])))
-    application, runtime = Application(), runtime_of(peer)
-    application.gives = runtime.slice_arrived
-    application.applier.attach(ATTACH.epoch)
-    runtime.server_attaches(ATTACH, application)
-    wait_for(lambda: peer.get_state()[1])
-    peer.propose(join_batches([raw_batch([b"x"])]))
-    wait_for(lambda: application.journal.commands)
-    return peer
-
-
 def fault_of(peer: Peer) -> str | None:
     return peer.describe()["disk_fault"]
-
-
-def can_send_snapshot(peer: Peer, asker: DirectoryId | None = None) -> bool:
-    """Asks for the newest snapshot, as a new member or a server would."""
-    # `save_snapshot` returns in the middle of the engine's step, before the core has the snapshot. A query follows it.
-    runtime_of(peer).query(lambda _: True, int(LONG_S * 1000))
-    state = runtime_of(peer).engine.state
-    request = SliceRequest(
-        cluster_id=state.cluster_id,
-        asker=asker or directory_id(2),
-        term=state.snapshot.last.term,
-        index=state.snapshot.last.index,
-        offset=0,
-        bytes_max=10_000,
-        by_reference=False,
-    )
-    return peer.read_snapshot(SLICE_REQUEST.encode(request)) is not None
 
 
 @pytest.mark.parametrize("when", ["running", "starting"])
