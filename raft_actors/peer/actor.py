@@ -121,12 +121,16 @@ class RayPeer(Peer):
 
     # -- appending and reading without a client ------------------------------------------------------------------------
 
+    @ray.method(concurrency_group="start")
     def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
         """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
 
+        Calls that overlap may be appended in any order, even those of one caller.
+
         Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
         """
-        batches = [raw_batch([as_bytes(command, "command")])]
+        command = as_bytes(command, "command")
+        batches = [raw_batch([command])]
         if self._options.has_user_class:
             state = None if (runtime := self.runtime) is None else runtime.engine.state
             if runtime is None or (version := runtime.engine.replays.version) is None:
@@ -134,7 +138,15 @@ class RayPeer(Peer):
                 leader = None if state is None or state.leading is not None else state.leader_hint
                 return application_messages.NotLeader(leader=leader)
             batches.insert(0, version_tag(version))
-        answer = self.propose(join_batches(batches))
+        entry = join_batches(batches)
+        if (excess_bytes := len(entry) - self._options.config.proposal_bytes_max) > 0:
+            bytes_max = len(command) - excess_bytes
+            raise OperationError(
+                f"nothing was appended, because the command has {len(command)} bytes, but the group accepts at most "
+                f"{bytes_max} bytes: split it into smaller commands",
+                bytes_max=bytes_max,
+            )
+        answer = self.propose(entry)
         match answer:
             case application_messages.Started() | application_messages.NotLeader():
                 return answer
@@ -160,6 +172,7 @@ class RayPeer(Peer):
                     "try again later"
                 )
 
+    @ray.method(concurrency_group="verify")
     def verify_authority(self) -> application_messages.ReadAt | application_messages.NotLeader:
         """Ruaft's `verify_authority`: returns the index that a state must reach to serve a read that begins now."""
         match self.read():
@@ -296,9 +309,9 @@ def _exit_permanently(me: Any) -> None:
         os._exit(1)
 
 
-CONCURRENCY_GROUPS: Final = {"raft": 4, "snapshots": 3, "save": 1, "ask": 2}
+CONCURRENCY_GROUPS: Final = {"raft": 4, "snapshots": 3, "save": 1, "ask": 2, "start": 1, "verify": 3}
 """Threads per group; Ray creates them eagerly and takes this only as a class option. Raft's calls never wait behind
-administrative methods, which are in no group."""
+administrative methods, which are in no group, and those never wait behind a user's many calls of Ruaft's interface."""
 
 
 def peer_actor_options(name: str) -> dict[str, Any]:

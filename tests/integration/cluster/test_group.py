@@ -25,6 +25,7 @@ from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStora
 from raft_actors.storage.interface import Storage
 from tests.support.cluster.world import (
     FAST,
+    PATIENCE_S,
     Load,
     Tally,
     all_running,
@@ -37,6 +38,7 @@ from tests.support.cluster.world import (
 pytestmark = pytest.mark.cluster
 
 KEEPER_POLL_S = 5.0
+MANY = 1000
 
 
 @pytest.fixture(scope="module")
@@ -168,6 +170,22 @@ class TestPeerMethods:
         (started,) = eventually(one_started)
         assert started.index > 0
         assert started.term > 0
+
+    @pytest.mark.parametrize("method", ["start", "verify_authority"])
+    def test_many_calls_do_not_starve_the_status(self, group: raft_actors.Group, method: str) -> None:
+        peer = eventually(lambda: next((each for each in group.peers if ray.get(each.get_state.remote())[1]), None))
+        arguments = [b"many"] if method == "start" else []
+        many = [getattr(peer, method).remote(*arguments) for _ in range(MANY)]
+        ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
+        assert len(ray.wait(many, num_returns=MANY, timeout=0)[1]) > 10, "more than those that were running"
+        ray.wait(many, num_returns=MANY, timeout=PATIENCE_S)
+
+    def test_start_names_the_limit_of_a_command(self, group: raft_actors.Group) -> None:
+        peer = eventually(lambda: next((each for each in group.peers if ray.get(each.get_state.remote())[1]), None))
+        with pytest.raises(raft_actors.OperationError, match=r"accepts at most \d+ bytes: split") as raised:
+            ray.get(peer.start.remote(bytes(10 << 20)), timeout=PATIENCE_S)
+        assert raised.value.outcome == "not_done"
+        assert 0 < FAST.proposal_bytes_max - raised.value.bytes_max < 200
 
     def test_one_peer_leads_and_verifies_its_authority(self, group: raft_actors.Group) -> None:
         def one_verified() -> bool:
