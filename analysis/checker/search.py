@@ -11,7 +11,7 @@ visited twice. The search is iterative, because histories are longer than Python
 For example, `put 1` runs from time 0 to 10, and a get from time 2 to 5 finds the key missing. Both calls may go first.
 After the put, the get's result is impossible, so the search backtracks, and finds the order get, put.
 
-Four rules keep the search small:
+Five rules keep the search small:
 
 - A call of unknown outcome is *open* to the end: it may take effect at any time after its invocation, or never.
   It is tried only when nothing else fits, since most such calls widen the search and decide nothing.
@@ -22,6 +22,9 @@ Four rules keep the search small:
 - A call is *harmless* if its result shows that it changed nothing: a read, a rejection, a delete that found nothing. A
   harmless call that fits without changing the model's state is taken at once, and nothing else is tried in its place:
   in any order that works with the call later, the call can be moved here.
+- A delete is *blind* if it has no condition and its result shows nothing, as for a key under `delete_prefix`. All blind
+  deletes have the same effect. So of those that may go next, only the first to return is tried: in any order that works
+  with another one here, the two can change places.
 
 Scope. A history is linearizable exactly if its projection on each key is (Herlihy & Wing),
 as long as each call concerns one key. put_many, get_many and scan concern several: hand in one call per key with the
@@ -311,6 +314,7 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
     open_calls = [number for number, call in enumerate(calls) if _is_open(call)]
     events = _Events(calls, [number for number, call in enumerate(calls) if not _is_open(call)])
     harmless = [_is_harmless(call) for call in calls]
+    blind = [_is_blind(call) for call in calls]
     ranks = _ranks(calls)
     ranked_count = 0
     """How many writes with a known version are placed, and so the rank of the next such write."""
@@ -325,7 +329,7 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
     """The stack of placed calls: (number, `next_open` then, state before, whether no other call need be tried)."""
     placed_bits, state = 0, beginning  # bit n is set if call n is placed
     # The next candidate is the call at `position` while `next_open` is -1, and after that `open_calls[next_open]`.
-    position, next_open = events.following[0], -1
+    position, next_open = _first_to_try(events, calls, harmless, model, state), -1
     while events.following[0] != events.end:
         number = -1  # the candidate; -1 for none
         if next_open < 0 and (candidate := events.call[position]) >= 0:
@@ -354,6 +358,8 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
             return None
         if ranks[number] not in (-1, ranked_count):  # a write with a lower version has to go first
             continue
+        if blind[number] and number != _most_urgent(events, calls, blind):
+            continue
         after = model.step(state, calls[number])
         # Skip the call if it does not fit, or if it makes a key that only grows larger than a remaining read saw.
         if after is None or (read_count < len(sizes) and model.size_of(after) > sizes[read_count]):
@@ -375,8 +381,35 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
         if next_open < 0:
             events.take(number)
         placed_bits, state = with_call, after
-        position, next_open = events.following[0], -1
+        position, next_open = _first_to_try(events, calls, harmless, model, state), -1
     return True
+
+
+def _first_to_try(
+    events: _Events, calls: Sequence[Call], harmless: Sequence[bool], model: KeyModel, state: State
+) -> int:
+    """Returns the position of a harmless candidate that fits without changing the state, else of the first one."""
+    first = position = events.following[0]
+    while (number := events.call[position]) >= 0:
+        if harmless[number] and model.step(state, calls[number]) == state:
+            return position
+        position = events.following[position]
+    return first
+
+
+def _most_urgent(events: _Events, calls: Sequence[Call], blind: Sequence[bool]) -> int:
+    """Returns the number of the blind delete that returns first, among the candidates. There must be one."""
+    numbers, position = [], events.following[0]
+    while (number := events.call[position]) >= 0:
+        if blind[number]:
+            numbers.append(number)
+        position = events.following[position]
+    return min(numbers, key=lambda number: _return_of(calls[number]))
+
+
+def _is_blind(call: Call) -> bool:
+    is_unconditional = call.if_version is None and call.version_max is None
+    return call.outcome is Outcome.OK and is_unconditional and call.result == Deleted(found=None)
 
 
 def _is_harmless(call: Call) -> bool:

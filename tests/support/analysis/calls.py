@@ -168,6 +168,16 @@ def any_history(rng: random.Random, ops: Sequence[Op] = OPS) -> History:
     return calls if rng.randrange(4) else [without_values(call) for call in calls]
 
 
+def with_blind_deletes(calls: History) -> History:
+    """Hides what each unconditional delete has found, as `delete_prefix` does."""
+    return [
+        replace(each, result=Deleted(found=None))
+        if isinstance(each.result, Deleted) and each.if_version is None
+        else each
+        for each in calls
+    ]
+
+
 def with_times(call: Call, at: int, widest: int, rng: random.Random) -> Call:
     invoked, returned = at - rng.randrange(0, widest, 5), at + rng.randrange(0, widest, 5)
     return replace(call, invoked=invoked, returned=None if call.outcome is UNKNOWN and at % 20 else returned)

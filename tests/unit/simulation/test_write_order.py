@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 import pytest
 
 import raft_actors
-from raft_actors import Simulation, kv
+from raft_actors import Simulation, analysis, kv
+from raft_actors.analysis.checker.search import judge
 from raft_actors.client.sender import NOT_SENT
 
 ROUNDS = 15
@@ -176,3 +178,19 @@ class TestHeldBack:
         sim.sleep(0.02)  # the lost call is late by now, so no timer is left before its repeat
         *_, waited_s = sim.gather(store.aio.put_many(large), store.aio.put_many(large), put_other())
         assert waited_s < 0.02
+
+
+@pytest.mark.long
+def test_many_callers_that_mix_writes_reads_and_delete_prefix_on_one_key_are_decided() -> None:
+    async def call(store: kv.AsyncClient, rng: random.Random) -> None:
+        for _ in range(10):
+            text = f"{rng.random()} "
+            calls = (store.put, "k", text), (store.append, "k", text), (store.get, "k"), (store.delete_prefix, "k")
+            method, *arguments = rng.choice(calls)
+            await method(*arguments)
+
+    with raft_actors.simulate(seed=2) as sim:
+        stores = [sim.connect().aio for _ in range(4)]
+        sim.gather(*(call(stores[number % 4], random.Random(number)) for number in range(32)))
+    (verdict,) = judge(analysis.run_calls(sim.run), steps_max=200_000)
+    assert (verdict.judgement, verdict.call_count) == (analysis.Judgement.OK, 320)
