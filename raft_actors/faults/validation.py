@@ -11,14 +11,15 @@ from typing import Final
 
 from raft_actors.client.operation import OperationKind
 from raft_actors.errors import FaultFailed
-from raft_actors.faults.model.rules import ROLES, Node, Rule, member_of_node
+from raft_actors.faults.model.rules import ROLES, Node, Part, Rule, member_of_node
 from raft_actors.peer.environment import METHODS as RPCS
 
+CLIENT_METHODS: Final = frozenset({"watch", *(kind.method for kind in OperationKind)})
 METHODS: Final = frozenset(
     {
         *RPCS.values(),
-        *("read_snapshot", "hello", "join", "report_hashes", "supersede", "is_restorable", "watch"),
-        *(kind.method for kind in OperationKind),
+        *("read_snapshot", "hello", "join", "report_hashes", "supersede", "is_restorable"),
+        *CLIENT_METHODS,
     }
 )
 """Methods that members call on each other, and that clients call on servers."""
@@ -34,6 +35,29 @@ def check_scope(rule: Rule) -> None:
         raise FaultFailed(
             f"{rule.src} and {rule.dst} belong to the same member, so their messages cross no network: name another one"
         )
+    if _is_client(rule.src) and _is_client(rule.dst):
+        raise FaultFailed(
+            f"{rule.src!r} and {rule.dst!r} are clients, which never call each other: leave one out, or name a member"
+        )
+    if rule.chance and rule.part == Part.REPLY and _is_client(rule.src):
+        raise FaultFailed(
+            f"src={rule.src!r} selects no reply, because a client only sends requests: select the replies to that "
+            f"client with dst={rule.src!r}, in a call of their own"
+        )
+    if rule.chance and rule.part == Part.REQUEST and _is_client(rule.dst):
+        raise FaultFailed(
+            f"dst={rule.dst!r} selects no request, because a client only receives replies: select that client's "
+            f"requests with src={rule.dst!r}, in a call of their own"
+        )
+    if (_is_client(rule.src) or _is_client(rule.dst)) and rule.method not in (None, *CLIENT_METHODS):
+        raise FaultFailed(
+            f"a client never calls {rule.method!r}: name a member instead of the client, or one of the methods "
+            f"{', '.join(sorted(CLIENT_METHODS))}"
+        )
+
+
+def _is_client(node: Node | None) -> bool:
+    return node is not None and node not in ROLES and isinstance(member_of_node(node), str)
 
 
 def is_known(node: Node, members: Collection[int]) -> bool:

@@ -11,7 +11,7 @@ import pytest
 
 import raft_actors
 from raft_actors import FaultFailed, analysis, kv
-from raft_actors.faults import Faults
+from raft_actors.faults import Faults, Part
 from raft_actors.recording.schema import FRAMES
 
 Until: TypeAlias = Callable[[Callable[[], object]], object]
@@ -36,6 +36,18 @@ def reject_invalid_faults(injector: Faults) -> None:
         injector.cut(0, 1, method="append")
     with pytest.raises(FaultFailed, match="the same member"):
         injector.cut(0, "s0")
+    with pytest.raises(FaultFailed, match=r"selects no reply.* with dst='c1'"):
+        injector.drop(reply=1, src="c1")
+    with pytest.raises(FaultFailed, match="selects no reply"):
+        injector.drop(request=0.1, reply=0.1, src="c1")
+    with pytest.raises(FaultFailed, match="selects no reply"):
+        injector.cut("c1", "leader", part=Part.REPLY)
+    with pytest.raises(FaultFailed, match=r"selects no request.* with src='c1'"):
+        injector.delay((1, 2), part=Part.REQUEST, dst="c1")
+    with pytest.raises(FaultFailed, match="never call each other"):
+        injector.cut("c1", "c2")
+    with pytest.raises(FaultFailed, match="a client never calls 'append_entries'"):
+        injector.duplicate(1, src="c1", method="append_entries")
     with pytest.raises(FaultFailed, match="no 3 in store"):
         injector.network("wan", round_trip_ms=[[10] * 4] * 4)
     with pytest.raises(FaultFailed, match="adds no rule"):
