@@ -41,7 +41,8 @@ from raft_actors.client.operation import Request
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.outcomes import sender_stalled
 from raft_actors.client.sender import SENT, GroupClient, Observe
-from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
+from raft_actors.client.shared_client import Requester, SharedClient
+from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.errors import ClientClosed, RaftActorsError
@@ -393,6 +394,21 @@ class Waiter(ABC):
     def mailbox(self) -> Mailbox[Any]:
         """Returns a new mailbox for the current thread or event loop."""
 
+    async def outcome(
+        self,
+        future: Future[T],
+        timeout_s: float | UseDefault | None,
+        check: Callable[[], object] | None = None,
+        *,
+        is_write: bool = True,
+    ) -> T:
+        """Like `result`, for an operation that has just begun with this timeout. The sender thread normally ends the
+        operation in time. If that thread is stalled, this method raises `Timeout`."""
+        try:
+            return await self.result(future, self.calls.until_s(timeout_s) + WAIT_GRACE_S, check)
+        except Late:
+            raise sender_stalled(is_write=is_write) from None
+
     def _check_wait(self, future: Future[Any], until_s: float, check: Callable[[], object] | None) -> None:
         """Calls `check`, and raises `Late` after the deadline, unless the result has arrived."""
         if not future.done():
@@ -416,10 +432,7 @@ class ThreadWaiter(Waiter):
         future, keep_until_s = self.calls.submit_direct(request, timeout_s), self.calls.now_s() + KEEP_CPU_IN_CALL_S
         future.attempt(KEEP_CPU_IN_CALL_S)  # on the fast path, this thread sends the request itself
         if not self._ends_within(future, self.calls.left_s(keep_until_s)):
-            try:
-                await self.result(future, self.calls.now_s() + WAIT_GRACE_S + self.calls.resolve_s(timeout_s))
-            except Late:
-                raise sender_stalled(is_write=request.kind.is_command) from None
+            await self.outcome(future, timeout_s, is_write=request.kind.is_command)
         return future.result()
 
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:

@@ -335,11 +335,11 @@ class HeldClaim(HeldLease):
         with self.acknowledging():
             try:
                 self._ack = waiter.submit(request, timeout_s)
-                await waiter.result(self._ack)
+                await waiter.outcome(self._ack, timeout_s)
             except Overloaded:  # send it again as urgent: other callers' load must not cause a second delivery
                 request.is_urgent = True
                 self._ack = waiter.submit(request, timeout_s)
-                await waiter.result(self._ack)
+                await waiter.outcome(self._ack, timeout_s)
 
     def put_again(self) -> None:
         """Enqueues the items again, because `get` was interrupted and no consumer received them.

@@ -18,10 +18,10 @@ wasted, B inherits the command, provided that B wants the same number of tokens.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 from collections import OrderedDict
+from collections.abc import Awaitable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final
@@ -152,20 +152,21 @@ class _RateLimiter(NamedHandle):
         answer_s = self._answer_s(taker.until_s)
         if taker.asking is not None:
             with contextlib.suppress(OperationError, Late):  # the predecessor's failure says nothing about this call
-                return await self._result(taker, taker.asking, self._calls.now_s() + self._calls.grace_s)
+                until_s = self._calls.now_s() + self._calls.grace_s
+                return await self._result(taker, self._waiter.result(taker.asking, until_s))
         request = self._requests.take(self._name, taker.count, self._declared())
         if taker.has_waited:
-            tokens_left = await self._result(taker, self._calls.submit(request, answer_s), math.inf)
+            taker.asking = self._calls.submit(request, answer_s)
+            tokens_left = await self._result(taker, self._waiter.outcome(taker.asking, answer_s))
         else:  # a cancellation withdraws this command, unless it was sent
             tokens_left = await self._waiter.call(request, answer_s)
         self._note_settings_ok()
         return tokens_left
 
-    async def _result(self, taker: _Taker, asking: Future[int], until_s: float) -> int:
+    async def _result(self, taker: _Taker, waiting: Awaitable[int]) -> int:
         """Waits for the command's result. After a cancellation, the command stays in `taker.asking` to be inherited."""
-        taker.asking = asking
         try:
-            tokens_left = await self._waiter.result(asking, until_s)
+            tokens_left = await waiting
         except (OperationError, Late):
             taker.asking = None
             raise

@@ -234,7 +234,7 @@ class WaitQueue(NamedHandle):
         """Withdraws the contender, unless it was granted meanwhile. Raises `Late` if the store cannot be asked."""
         try:
             withdrawing = attempt.track(self._waiter.submit(self._requests.withdraw(attempt.lease.id, self._name)))
-            position = await self._waiter.result(withdrawing, check=partial(self._check, attempt))
+            position = await self._waiter.outcome(withdrawing, self._calls.grace_s, partial(self._check, attempt))
         except ServiceUnavailable:
             raise Late from None
         if position.holds:

@@ -168,6 +168,9 @@ class MemoryServers:
     def request_refresh(self) -> None:
         """The members never change."""
 
+    def recent_failure(self) -> None:
+        """No call goes through Ray."""
+
     def cached_handles(self) -> list[Any]:
         return []
 

@@ -114,7 +114,7 @@ _UNKNOWN_WRITE_ADVICE = ", so the write may have happened or not, and may still 
 
 
 def sender_stalled(*, is_write: bool) -> Timeout:
-    """The error of a blocking call for which the sender thread has reported no outcome, long after its deadline."""
+    """The error of a call for which the sender thread has reported no outcome, long after its deadline."""
     sentence = "the call timed out while this process was paused or too busy to run the client's thread"
     advice = ": try the call again, with a larger timeout_s"
     if is_write:
@@ -181,7 +181,8 @@ def deadline_passed(
             "`raft-kv status`"
         )
         return _failed(NoQuorum, operation, sentence)
-    unreached = f"the leader was not reached {within}, so nothing happened{overload}"
+    what = "did not accept the operation" if recent is not None and recent.has_just_answered else "was not reached"
+    unreached = f"the leader {what} {within}, so nothing happened{overload}"
     if unreachable is not None:
         return _failed(NoQuorum, operation, f"{unreached}. {_only_followers_answer(unreachable)}")
     if overload:
@@ -197,10 +198,14 @@ def deadline_passed(
 
 def _may_be_overloaded(recent: RecentLeader) -> str:
     """A client cannot tell a busy leader from one that has just failed, so this is never an error's only advice."""
-    return (
-        f"The leader, member {recent.leader}, answered {recent.silent_ms / 1000:.1f} s ago, so it may be overloaded: "
-        "send fewer or smaller operations at a time, or raise timeout_s"
-    )
+    answered = f"The leader, member {recent.leader}, answered {recent.silent_ms / 1000:.1f} s ago"
+    advice = "send fewer or smaller operations at a time, or raise timeout_s"
+    if recent.has_just_answered:
+        return (
+            f"{answered}, but is slow. Its disk or a follower's may be slow, which `raft-kv doctor` shows, or it may "
+            f"be overloaded: {advice}"
+        )
+    return f"{answered}, so it may be overloaded: {advice}"
 
 
 def _only_followers_answer(unreachable: UnreachableLeader) -> str:
@@ -231,8 +236,19 @@ def with_hung_call(
     error_of: Callable[[Operation], OperationError], report: str, operation: Operation
 ) -> OperationError:
     """Adds to the error of a passed deadline which method of a user's class hangs. Class and outcome stay."""
-    error = error_of(operation)
-    return type(error)(f"{error}. Also, {report}; {HUNG_CALL_ADVICE}", outcome=error.outcome, **error.details)
+    return with_sentence(error_of(operation), f"Also, {report}; {HUNG_CALL_ADVICE}")
+
+
+def with_ray_failure(
+    error_of: Callable[[Operation], OperationError], report: str, operation: Operation
+) -> OperationError:
+    """Adds to the error of a passed deadline why Ray fails the calls."""
+    return with_sentence(error_of(operation), report)
+
+
+def with_sentence(error: OperationError, sentence: str) -> OperationError:
+    """Returns the error with a longer message. Class and outcome stay."""
+    return type(error)(f"{error}. {sentence}", outcome=error.outcome, **error.details)
 
 
 def too_many(waiting: str) -> Overloaded:

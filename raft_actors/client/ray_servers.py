@@ -31,12 +31,14 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from ray.exceptions import PendingCallsLimitExceeded, RayError
+from ray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLimitExceeded, RayError, RayTaskError
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
+from raft_actors.failures import describe
 from raft_actors.network.actors import (
+    ACTOR_DOWN,
     ACTOR_ENDED,
     DIRECT,
     Wire,
@@ -68,6 +70,9 @@ RETRY_S_MAX: Final = 5.0
 ABSENT_S: Final = 30.0
 """A member whose actor has been missing for this long is considered removed. Other actors are recreated sooner."""
 CLOSE_S: Final = 1.0
+FAILURE_RECENT_S: Final = 3.0
+"""For this long, errors name a call that Ray has failed. While the cause lasts, the retries fail more often."""
+FAILURE_CHARS_MAX: Final = 400
 
 Done: TypeAlias = Callable[[bytes | None], None]
 
@@ -169,6 +174,8 @@ class RayServers:
         self._under_way: dict[Done, None] = {}
         """Callbacks of the calls in flight. The thread that removes a callback is the one to call it."""
         self._notify_changed: Callable[[], None] | None = None
+        self._failure: tuple[float, str] | None = None
+        """When Ray last failed a call to a running server, and a sentence about that."""
         self._closed = False
         self._lookups = Lookups(f"raft-look-up-{group}", self._look_up, (RETRY_S_MIN, RETRY_S_MAX), self._poll)
         self._lookups.start()
@@ -183,6 +190,10 @@ class RayServers:
 
     def request_refresh(self) -> None:
         self._lookups.again()
+
+    def recent_failure(self) -> str | None:
+        failure = self._failure
+        return failure[1] if failure is not None and time.monotonic() - failure[0] < FAILURE_RECENT_S else None
 
     def cached_handles(self) -> list[Any]:
         return [server.handle for server in tuple(self._servers.values()) if not server.is_dead]
@@ -219,7 +230,7 @@ class RayServers:
         if server is None or server.is_dead:
             return False
         self._under_way[done] = None
-        ended = partial(self._done, server, done)
+        ended = partial(self._done, member_id, server, done)
         try:
             self._wire.send(
                 f"s{member_id}",
@@ -235,6 +246,7 @@ class RayServers:
             return not self._take_callback(done)
         except Exception as failure:  # any error from Ray fails only this call; the sender continues
             log.debug("store %s: calling server %s failed: %s", self._group, member_id, failure)
+            self._note_failure(member_id, failure)
             self._lose(server)
             self._end(done, None)  # the call may or may not have been sent
         return True
@@ -265,13 +277,28 @@ class RayServers:
 
     # -- the end of a call ----------------------------------------------------------------------------------------
 
-    def _done(self, server: _Server, done: Done, future: Future[Any]) -> None:
+    def _done(self, member_id: MemberId, server: _Server, done: Done, future: Future[Any]) -> None:
         """Pass the answer on without blocking: this runs in a thread that all calls share."""
         failure = future.exception()
         if isinstance(failure, ACTOR_ENDED):
             self._lose(server)
+        elif failure is not None:
+            self._note_failure(member_id, failure)
         answer = None if failure is not None else future.result()
         self._end(done, answer if type(answer) is bytes else None)
+
+    def _note_failure(self, member_id: MemberId, failure: BaseException) -> None:
+        """Remembers an error of Ray's, unless it only says that the server is down, which every failover does."""
+        if not isinstance(failure, RayError) or isinstance(failure, ACTOR_DOWN):
+            return
+        cause = failure.cause if isinstance(failure, RayTaskError) else failure
+        sentence = f"Ray has failed a call to member {member_id} ({describe(cause)[:FAILURE_CHARS_MAX]})"
+        if isinstance(cause, ObjectStoreFullError | OutOfDiskError):
+            sentence += (
+                ". Large values travel through Ray's object store: release objects on the nodes of that member and of "
+                "this process, or free disk space there for spilling"
+            )
+        self._failure = time.monotonic(), sentence
 
     def _end(self, done: Done, answer: bytes | None) -> None:
         if self._take_callback(done):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raft_actors.client.limits import ClientLimits
@@ -48,6 +48,9 @@ QUEUE_REMEMBERED_MS: Final = 10_000
 that queue, so the client sends no more than usual for this long."""
 RECENT_ANSWER_MS: Final = 15_000
 """How long after its latest answer a silent leader may merely be overloaded: three default timeouts of an operation."""
+JUST_ANSWERED_MS: Final = 1_500
+"""A leader that has answered within this time, plus its `ServerPace.patience_ms`, is slow rather than unreachable.
+By default, a leader whose followers take longer for a sync steps down."""
 
 
 class RecentLeader(NamedTuple):
@@ -55,6 +58,7 @@ class RecentLeader(NamedTuple):
 
     leader: MemberId
     silent_ms: int
+    has_just_answered: bool
 
 
 class UnreachableLeader(NamedTuple):
@@ -149,14 +153,15 @@ class Route:
             case _:
                 return None
 
-    def recent_leader(self, now_ms: int) -> RecentLeader | None:
+    def recent_leader(self, paces: Mapping[MemberId, ServerPace], now_ms: int) -> RecentLeader | None:
         """Returns the leader that has answered lately, unless it has stepped down or most members have left it."""
         leader = self._last_leader
         left_count = sum(hint != leader for hint, _ in self._hints.values())
         if leader is None or leader in self._hints or left_count > len(self.members) // 2:
             return None
         silent_ms = now_ms - self._answered_ms[leader]
-        return RecentLeader(leader, silent_ms) if silent_ms <= RECENT_ANSWER_MS else None
+        has_just_answered = silent_ms <= JUST_ANSWERED_MS + paces[leader].patience_ms
+        return RecentLeader(leader, silent_ms, has_just_answered) if silent_ms <= RECENT_ANSWER_MS else None
 
     def note_answer(self, member_id: MemberId, now_ms: int) -> None:
         """Stop suspecting a member that has answered, whatever the answer."""

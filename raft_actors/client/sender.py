@@ -71,6 +71,7 @@ from raft_actors.client.operation import (
     Request,
     Result,
 )
+from raft_actors.client.stalls import StallWatch
 from raft_actors.client.timeouts import finite_s
 from raft_actors.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.core.types import MemberId
@@ -114,6 +115,10 @@ class Servers(Protocol):
         Runs in a user's thread, so it takes no lock and may be interrupted at any line. Raises `NotSent` if the server
         can be called only by `begin`.
         """
+        ...
+
+    def recent_failure(self) -> str | None:
+        """Returns a sentence on why Ray has just failed a call to a running server, if it has."""
         ...
 
     def cached_handles(self) -> list[Any]:
@@ -262,6 +267,7 @@ class GroupClient:
         self._delivering: list[EndedOperations] = []
         """Outcomes that are being delivered to their waiters."""
         self._deliveries = Deliveries()
+        self._stalls = StallWatch(runtime)
         self._fast_path: FastPath | None = None
         """Set while the sender sleeps and the batcher is idle."""
         self._sleep_until_ms = 0
@@ -335,11 +341,16 @@ class GroupClient:
         if loop not in self._waking_loops:
             self._waking_loops.add(loop)
             loop.call_soon(self._iteration_ended, loop)
+        if (watched := self._stalls.awaited.get(loop)) is None:
+            watched = self._stalls.watch(loop)
         try:
+            watched.add(operation)
             await awaited  # even for a rejection, or a caller's retry loop would starve the event loop
         except asyncio.CancelledError as cancelled:
             cancelled.add_note(NOT_SENT if self._withdraw(operation) else SENT)
             raise
+        finally:
+            watched.discard(operation)
         outcome = operation.outcome
         if isinstance(outcome, bytes):
             return decode(outcome)
@@ -389,6 +400,12 @@ class GroupClient:
             self._reject_the_rest()
 
     def explained(self, failure: OperationError) -> OperationError:
+        """Adds what the batcher's errors say about Ray, for a wait that has ended before its operations."""
+        if (report := self.servers.recent_failure()) is not None:
+            failure = outcomes.with_sentence(failure, report)
+        return self._blaming_head(failure)
+
+    def _blaming_head(self, failure: OperationError) -> OperationError:
         """Returns `HeadUnreachable` if no server is known because Ray's head node is unreachable, else `failure`."""
         return (None if self.servers.members() else head_failure(failure.outcome)) or failure
 
@@ -549,6 +566,7 @@ class GroupClient:
         if self._batcher.set_members(self.servers.members()):
             self.servers.request_refresh()
         self._batcher.hung_call = None if self._hung_calls is None else self._hung_calls.latest
+        self._batcher.ray_failure = self.servers.recent_failure()
         self._batcher.tick(now_ms)
         if self._hung_calls is not None and self._batcher.awaits_silent_server:
             self._hung_calls.want(self.servers.members())
@@ -638,7 +656,7 @@ class GroupClient:
     def _deliver(self, results: Mapping[Operation, Result], report: OperationReport = NO_REPORT) -> None:
         """Record each outcome, and pass it to its waiter. A coroutine is woken only by `Deliveries.hand_over`."""
         for operation, ended in results.items():
-            result = self.explained(ended) if type(ended) is NoQuorum else ended
+            result = self._blaming_head(ended) if type(ended) is NoQuorum else ended
             if operation.observe is not None:
                 try:
                     operation.observe(result, report)

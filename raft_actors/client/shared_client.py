@@ -29,6 +29,7 @@ from raft_actors.client.operation_rows import Records, client_name
 from raft_actors.client.outcomes import sender_stalled
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.client.sender import GroupClient, Observe
+from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.errors import ClientClosed, OperationError
@@ -36,9 +37,6 @@ from raft_actors.network.actors import DIRECT
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
-
-WAIT_GRACE_S: Final = 5.0
-"""Seconds that a blocking call waits beyond its operation's timeout for the sender thread to report the outcome."""
 
 
 @dataclass(slots=True)
@@ -110,8 +108,8 @@ class SharedClient:
             return entry.group_client
 
     def explained(self, failure: OperationError) -> OperationError:
-        """Returns `HeadUnreachable` if a lost head node explains `failure`, and else `failure`. For a wait that ends
-        before its operations do, so that the sender thread has not made this check."""
+        """Returns `HeadUnreachable` if a lost head node explains `failure`, and else `failure` with any recent error of
+        Ray's. For a wait that ends before its operations do, so that the sender thread has not made this check."""
         present = self._present()
         return failure if present is None else present.explained(failure)
 

@@ -213,6 +213,9 @@ class SimulatedServers:
     def request_refresh(self) -> None:
         """The members never change."""
 
+    def recent_failure(self) -> None:
+        """No call goes through Ray."""
+
     def cached_handles(self) -> list[Any]:
         return []
 

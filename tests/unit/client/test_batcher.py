@@ -315,6 +315,17 @@ class TestFindingTheLeader:
         assert (rig.result(sent).outcome, "overloaded" in str(rig.result(sent))) == ("unknown", True)
         assert "overloaded" not in str(rig.result(much_later))
 
+    def test_a_leader_that_has_just_answered_is_slow_although_the_followers_answer_sooner(self) -> None:
+        rig = Rig().connected()
+        rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
+        rig.submit()
+        rig.pass_time(1_000)
+        number = rig.submit(timeout_ms=400)
+        rig.pass_time(400)
+        assert type(error := rig.result(number)) is NoQuorum
+        assert "answered 1.4 s ago, but is slow. Its disk" in str(error)
+        assert "does not answer" not in str(error)
+
     @pytest.mark.parametrize("leader", ["deliver", "hold"], ids=["it has stepped down", "its followers have left"])
     def test_a_former_leader_is_not_called_overloaded(self, leader: Any) -> None:
         rig = Rig().connected()

@@ -13,11 +13,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
+from ray.exceptions import ActorDiedError, ActorUnavailableError, OutOfDiskError, OutOfMemoryError, RayTaskError
 
 from raft_actors.client import ray_servers
 from raft_actors.client.ray_servers import RayServers
+from raft_actors.client.sender import GroupClient
 from raft_actors.core.types import MemberId
+from raft_actors.errors import Timeout
 from raft_actors.network.actors import DIRECT
 from raft_actors.network.names import member_of
 from raft_actors.protocol.frames import IpcKind
@@ -206,6 +208,25 @@ class TestCalls:
         answers: list[bytes | None] = []
         assert servers.begin(FIRST, "submit", b"", answers.append)
         assert answers == [None]
+
+    @pytest.mark.parametrize("is_argument", [False, True], ids=["for the answer", "for the argument"])
+    def test_an_error_names_a_full_object_store(self, servers: RayServers, is_argument: bool) -> None:
+        handle = server(servers).handle
+        handle.query = FakeMethod(RayTaskError("query", "a traceback", OutOfDiskError("Local disk is full")))
+        if is_argument:
+            handle.query.remote = mock.Mock(side_effect=OutOfDiskError("Local disk is full"))
+        with closing(GroupClient("g", servers)) as client:
+            error = client.query(b"", 0.5).exception(LONG_S)
+            of_a_wait = client.explained(Timeout("a lock's wait has ended"))
+        for text in map(str, (error, of_a_wait)):
+            assert text.count("Ray has failed a call to member 0 (OutOfDiskError: Local disk is full") == 1
+            assert "release objects" in text
+
+    def test_an_error_does_not_blame_ray_for_a_server_that_restarts(self, servers: RayServers) -> None:
+        server(servers).handle.query = FakeMethod(ActorUnavailableError("restarting", None))
+        with closing(GroupClient("g", servers)) as client:
+            assert "no leader was found within" in (text := str(client.query(b"", 0.1).exception(LONG_S)))
+        assert "Ray" not in text
 
     def test_a_call_never_waits_for_the_lock(self, ray: FakeRay, servers: RayServers) -> None:
         """The lock's holder may be running a user's `__del__`, which waits for the calling thread."""

@@ -266,3 +266,23 @@ class TestWhatIsNotSimulated:
         with pytest.raises(UnsupportedEnvironment, match="closed"):
             sim.faults.kill(0)
         assert sim.faults.faults() == []
+
+
+def test_a_leader_with_a_slow_disk_is_called_slow_and_not_unreachable(sim: Sim) -> None:
+    store, errors = sim.connect(), list[str]()
+    store.put("a", 1)
+    for member in range(3):
+        sim.faults.slow_disk(member, 700)
+
+    async def call(number: int) -> None:
+        for _ in range(20):
+            try:
+                await (store.aio.put(f"k{number}", 1, timeout_s=1) if number % 4 else store.aio.get("a", timeout_s=1))
+            except kv.OperationError as error:
+                errors.append(str(error))
+            await asyncio.sleep(0.1 * number)
+
+    sim.gather(*map(call, range(5)))
+    with_leader = [error for error in errors if " s ago" in error]
+    assert len(with_leader) > 10
+    assert all("but is slow. Its disk" in error and "network" not in error for error in with_leader)
