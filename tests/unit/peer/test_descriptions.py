@@ -22,6 +22,7 @@ def test_a_running_peer_answers_with_every_field_and_no_other(begin: Begin) -> N
     peer = begin(Node(genesis(1)), QUICK)
     wait_for_state(peer, "running")
     added = ACTOR_FIELDS | {"hung_call"}  # the actor has it from the server's socket
+    added |= {"persister_error"}  # only with a user's storage
     assert peer.status().keys() | added | DISK_FIELDS | ARCHIVE_FIELDS == get_type_hints(PeerRow).keys()
     assert peer.describe().keys() | ACTOR_FIELDS == get_type_hints(PeerDescription).keys()
 
