@@ -10,8 +10,10 @@ import json
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -38,7 +40,6 @@ from tests.support.cluster.world import (
 pytestmark = pytest.mark.cluster
 
 KEEPER_POLL_S = 5.0
-MANY = 1000
 
 
 @pytest.fixture(scope="module")
@@ -171,14 +172,27 @@ class TestPeerMethods:
         assert started.index > 0
         assert started.term > 0
 
-    @pytest.mark.parametrize("method", ["start", "verify_authority"])
-    def test_many_calls_do_not_starve_the_status(self, group: raft_actors.Group, method: str) -> None:
-        peer = eventually(lambda: next((each for each in group.peers if ray.get(each.get_state.remote())[1]), None))
-        arguments = [b"many"] if method == "start" else []
-        many = [getattr(peer, method).remote(*arguments) for _ in range(MANY)]
-        ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
-        assert len(ray.wait(many, num_returns=MANY, timeout=0)[1]) > 10, "more than those that were running"
-        ray.wait(many, num_returns=MANY, timeout=PATIENCE_S)
+    def test_waiting_calls_of_start_and_verify_authority_do_not_starve_the_others(
+        self, group: raft_actors.Group, tmp_path: Path
+    ) -> None:
+        def hold_calls(peer: Any, gate: Path = tmp_path / "open", patience_s: float = 2 * PATIENCE_S) -> None:
+            def held(*_: object) -> NotLeader:
+                until_s = time.monotonic() + patience_s
+                while not gate.exists() and time.monotonic() < until_s:
+                    time.sleep(0.01)
+                return NotLeader(leader=None)
+
+            peer.propose = peer.read = held
+
+        peer = group.peers[0]
+        ray.get(peer.__ray_call__.remote(hold_calls), timeout=PATIENCE_S)
+        waiting = [ref for _ in range(5) for ref in (peer.start.remote(b"held"), peer.verify_authority.remote())]
+        try:
+            ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
+        finally:
+            (tmp_path / "open").touch()
+            ray.get(waiting, timeout=PATIENCE_S)
+            ray.get(peer.__ray_call__.remote(lambda it: [delattr(it, name) for name in ("propose", "read")]))
 
     def test_start_names_the_limit_of_a_command(self, group: raft_actors.Group) -> None:
         peer = eventually(lambda: next((each for each in group.peers if ray.get(each.get_state.remote())[1]), None))
