@@ -168,14 +168,20 @@ def any_history(rng: random.Random, ops: Sequence[Op] = OPS) -> History:
     return calls if rng.randrange(4) else [without_values(call) for call in calls]
 
 
-def with_blind_deletes(calls: History) -> History:
-    """Hides what each unconditional delete has found, as `delete_prefix` does."""
-    return [
-        replace(each, result=Deleted(found=None))
-        if isinstance(each.result, Deleted) and each.if_version is None
-        else each
-        for each in calls
-    ]
+def history_with_blind_deletes(rng: random.Random) -> History:
+    """Returns a random history in which long deletes overlap short writes and reads. As with `delete_prefix`, no
+    delete tells what it has found. Some histories are corrupted."""
+    store: Store = (None, 0, 0)
+    calls: History = []
+    ops = [op for _ in range(3) for op in (rng.choice((Op.PUT, Op.APPEND)), Op.DELETE, Op.GET) if rng.randrange(6)]
+    for number, op in enumerate(ops or [Op.GET]):
+        made = call(op, 0, 0, None, value="a" if op in (Op.PUT, Op.APPEND) else UNSEEN, outcome=OK)
+        result, store = next(effects(store, made, store[2] + 1))
+        widest = rng.choice((10, 80)) if op is Op.DELETE else 10
+        calls.append(with_times(replace(made, result=result), 10 * number, widest, rng))
+    for _ in range(rng.choice((0, 1, 2))):
+        change_one(calls, rng)
+    return history(*(replace(each, result=Deleted(found=None)) if each.op is Op.DELETE else each for each in calls))
 
 
 def with_times(call: Call, at: int, widest: int, rng: random.Random) -> Call:

@@ -27,9 +27,9 @@ from tests.support.analysis.calls import (
     History,
     any_history,
     history,
+    history_with_blind_deletes,
     is_linearizable,
     judgement,
-    with_blind_deletes,
 )
 
 pytestmark = pytest.mark.cpu_only
@@ -46,10 +46,6 @@ def takes_effect_against_invocation(calls: History) -> bool:
     """Two writes whose versions are known, and the one invoked later was first."""
     writes = [(call.invoked, call.result.version) for call in calls if isinstance(call.result, Written)]
     return any(one[0] < other[0] and one[1] > other[1] for one in writes for other in writes)
-
-
-def blind_history(seed: int) -> History:
-    return with_blind_deletes(any_history(random.Random(seed), ops=(Op.PUT, Op.APPEND, Op.GET, Op.DELETE, Op.DELETE)))
 
 
 def judge_and_oracle_differ(calls: History, *, begins_empty: bool = True) -> bool:
@@ -119,8 +115,8 @@ class TestAgainstTheOracle:
     def test_judge_and_oracle_agree_on_blind_deletes(self) -> None:
         """Of several such deletes the search tries only one."""
         told = {True: 0, False: 0}
-        for seed in range(2 * FAULTY_COUNT):
-            told[agreed_legality(blind_history(seed), begins_empty=seed % 8 > 0)] += 1
+        for seed in range(FAULTY_COUNT):
+            told[agreed_legality(history_with_blind_deletes(random.Random(seed)))] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
 
     def test_a_judge_that_tries_the_wrong_blind_delete_differs_from_the_oracle(
@@ -131,7 +127,8 @@ class TestAgainstTheOracle:
 
         most_urgent = search._most_urgent
         monkeypatch.setattr(search, "_most_urgent", invoked_first)
-        assert any(judge_and_oracle_differ(blind_history(seed)) for seed in range(2 * FAULTY_COUNT))
+        histories = (history_with_blind_deletes(random.Random(seed)) for seed in range(FAULTY_COUNT))
+        assert any(map(judge_and_oracle_differ, histories))
 
     @pytest.mark.long
     def test_judge_and_oracle_agree_if_the_store_did_not_begin_empty(self) -> None:
