@@ -10,8 +10,10 @@ import json
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -25,6 +27,7 @@ from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStora
 from raft_actors.storage.interface import Storage
 from tests.support.cluster.world import (
     FAST,
+    PATIENCE_S,
     Load,
     Tally,
     all_running,
@@ -168,6 +171,35 @@ class TestPeerMethods:
         (started,) = eventually(one_started)
         assert started.index > 0
         assert started.term > 0
+
+    def test_waiting_calls_of_start_and_verify_authority_do_not_starve_the_others(
+        self, group: raft_actors.Group, tmp_path: Path
+    ) -> None:
+        def hold_calls(peer: Any, gate: Path = tmp_path / "open", patience_s: float = 2 * PATIENCE_S) -> None:
+            def held(*_: object) -> NotLeader:
+                until_s = time.monotonic() + patience_s
+                while not gate.exists() and time.monotonic() < until_s:
+                    time.sleep(0.01)
+                return NotLeader(leader=None)
+
+            peer.propose = peer.read = held
+
+        peer = group.peers[0]
+        ray.get(peer.__ray_call__.remote(hold_calls), timeout=PATIENCE_S)
+        waiting = [ref for _ in range(5) for ref in (peer.start.remote(b"held"), peer.verify_authority.remote())]
+        try:
+            ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
+        finally:
+            (tmp_path / "open").touch()
+            ray.get(waiting, timeout=PATIENCE_S)
+            ray.get(peer.__ray_call__.remote(lambda it: [delattr(it, name) for name in ("propose", "read")]))
+
+    def test_start_names_the_limit_of_a_command(self, group: raft_actors.Group) -> None:
+        peer = eventually(lambda: next((each for each in group.peers if ray.get(each.get_state.remote())[1]), None))
+        with pytest.raises(raft_actors.OperationError, match=r"accepts at most \d+ bytes: split") as raised:
+            ray.get(peer.start.remote(bytes(10 << 20)), timeout=PATIENCE_S)
+        assert raised.value.outcome == "not_done"
+        assert 0 < FAST.proposal_bytes_max - raised.value.bytes_max < 200
 
     def test_one_peer_leads_and_verifies_its_authority(self, group: raft_actors.Group) -> None:
         def one_verified() -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import pytest
@@ -26,6 +27,7 @@ from tests.support.analysis.calls import (
     History,
     any_history,
     history,
+    history_with_blind_deletes,
     is_linearizable,
     judgement,
 )
@@ -108,6 +110,25 @@ class TestAgainstTheOracle:
             calls = any_history(random.Random(seed), ops=(Op.APPEND, Op.APPEND, Op.GET))
             told[agreed_legality(calls)] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
+
+    @pytest.mark.long
+    def test_judge_and_oracle_agree_on_blind_deletes(self) -> None:
+        """Of several such deletes the search tries only one."""
+        told = {True: 0, False: 0}
+        for seed in range(FAULTY_COUNT):
+            told[agreed_legality(history_with_blind_deletes(random.Random(seed)))] += 1
+        assert min(told.values()) > FAULTY_COUNT // 5
+
+    def test_a_judge_that_tries_the_wrong_blind_delete_differs_from_the_oracle(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        def invoked_first(events: search._Events, calls: History, blind: list[bool]) -> int:
+            return most_urgent(events, [replace(call, returned=call.invoked) for call in calls], blind)
+
+        most_urgent = search._most_urgent
+        monkeypatch.setattr(search, "_most_urgent", invoked_first)
+        histories = (history_with_blind_deletes(random.Random(seed)) for seed in range(FAULTY_COUNT))
+        assert any(map(judge_and_oracle_differ, histories))
 
     @pytest.mark.long
     def test_judge_and_oracle_agree_if_the_store_did_not_begin_empty(self) -> None:
