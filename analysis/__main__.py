@@ -118,6 +118,7 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
         raise click.BadParameter(str(error), param_hint="--by") from error
     for sentence in _warnings(loaded):
         echo(f"warning: {sentence}", err=True)
+    _note_stopped_members(output, loaded)
     shown = SIMULATED_HEADLINE if loaded.meta.get("simulated") else HEADLINE
     headline = {name: loaded.meta.get(name) for name in shown}
     # The tables on durable actors that have rows, by the name of the function that computes each.
@@ -167,7 +168,8 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
         "What the median (p45 to p55) and the tail (the slowest 1 %) are made of; parts below 1 % are left out\n"
     )
     echo(*parts.breakdown_lines(table))
-    click.echo(f"\nThe slowest operations\n\n{_text(slowest, 'none')}")
+    click.echo(f"\nThe slowest operations\n\n{_text(slowest.drop(columns='why'), 'none')}\n")
+    echo(*parts.meanings(slowest["cause"]))
 
 
 @main.command("trace")
@@ -249,6 +251,7 @@ def check_command(
     code = OF_JUDGEMENT[verdict.judgement.value]
     with preserve_exit_code(code):
         click.echo(_render_verdict(output, verdict))
+        _note_stopped_members(output, loaded)
         if export is not None:
             with nullcontext(sys.stdout) if export == "-" else replacing(export, "w") as file:
                 count = analysis.write_porcupine(analysis.run_calls(loaded), file)
@@ -375,6 +378,13 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
 def _note_simulation(path: Path, run: analysis.Run) -> None:
     if run.meta.get("simulated"):
         echo(f"{path} was {wording.simulated([run.meta['seed']])}", err=True)
+
+
+def _note_stopped_members(output: str, run: analysis.Run) -> None:
+    from raft_actors.analysis.answers import stopped_members  # noqa: PLC0415 - it needs pandas
+
+    for finding in stopped_members(run):
+        click.secho(printable(finding.text), fg="red", err=output != "table")
 
 
 def _warnings(run: analysis.Run) -> list[str]:

@@ -14,18 +14,20 @@ import pandas as pd
 from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_back
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
-from raft_actors.analysis.frames import is_of_actors
+from raft_actors.analysis.frames import events_of, is_of_actors
 from raft_actors.analysis.run import Run, processes_of, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
 from raft_actors.analysis.stats.disturbances import DISTURBED, warnings_of_gaps
-from raft_actors.analysis.stats.failures import is_answered
+from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
 from raft_actors.analysis.stats.gaps import gaps_of_run
 from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
 from raft_actors.analysis.stats.parts import CAUSES, explain, has_parts
+from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
     actor_name,
+    byte_size,
     counted,
     duration,
     fault_name,
@@ -46,6 +48,8 @@ HOSTS_NAMED_MAX: Final = 3
 FAULTS_NAMED_MAX: Final = 3
 AT_ONCE_S: Final = 0.1
 """A gap that begins less than this many seconds after a fault is reported at the fault's time."""
+STEPS_OF_WAITS: Final = ("enter", "claim", "await_room", "take", "commit")
+"""The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction."""
 HISTORY: Final = {
     Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
     Judgement.ILLEGAL: "The history is not linearizable: no order of the operations explains all results.",
@@ -58,6 +62,20 @@ class Finding(NamedTuple):
 
     tone: Literal["good", "bad", "open", "plain"]
     text: str
+
+
+def stopped_members(run: Run) -> list[Finding]:
+    """Returns a sentence for each member that has stopped itself, as for a diverged state or a failed disk."""
+    findings = []
+    errors = [each for each in events_of(run, "error") if each.member is not None]
+    for member, (at_ns, _, details) in sorted({each.member: each for each in errors}.items()):
+        count = sum(each.member == member for each in errors)
+        text = f"Member {member} stopped{f' {count:,} times, last' if count > 1 else ''} at {at_ns / 1e9:,.1f} s"
+        starts = (at for at, who, of in events_of(run, "state") if who == member and of.get("state") == "running")
+        if (again_ns := next((at for at in starts if at > at_ns), None)) is not None:
+            text += f", and ran again at {again_ns / 1e9:,.1f} s"
+        findings.append(Finding("bad", f"{text}: {str(details.get('why', 'no reason is recorded')).rstrip('.')}."))
+    return findings
 
 
 def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
@@ -135,7 +153,7 @@ def was_anything_slow(run: Run) -> list[Finding]:
         headline = Finding("open", f"Yes. {facts.pop(0).text}")
     else:
         headline = Finding("open" if doubts else "good", "No recorded wait took as long as a second.")
-    return [headline, *_disturbances(run), *facts, *_busiest_method(run), *doubts]
+    return [headline, *_disturbances(run), *facts, *_snapshots(run), *_busiest_method(run), *doubts]
 
 
 def _outages(run: Run) -> Iterator[Finding]:
@@ -156,7 +174,7 @@ def _disturbances(run: Run) -> Iterator[Finding]:
 
 
 def _unanswered(run: Run) -> Iterator[Finding]:
-    of_actors, has_failed = is_of_actors(run), ~is_answered(run.ops)
+    of_actors, has_failed = is_of_actors(run), is_failure(run.ops)
     for is_own, whose in ((~of_actors, "your program"), (of_actors, "durable actors")):
         if len(failed := run.ops[is_own & has_failed]):
             text = f"{len(failed):,} of {counted(is_own.sum(), 'operation')} of {whose} failed"
@@ -237,6 +255,16 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
         yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after {names[0]}.{others}"
 
 
+def _snapshots(run: Run) -> Iterator[Finding]:
+    for how, rows in snapshots(run).groupby("how", sort=False):
+        what = f"took {counted(len(rows), 'snapshot')}"
+        if how == "installed":
+            what = f"installed {counted(len(rows), 'snapshot')} from another member"
+        size, longest = byte_size(rows["bytes"].max()), duration(rows["duration_ms"].max())
+        up_to = "up to " if len(rows) > 1 else ""
+        yield Finding("plain", f"The members {what}, of {up_to}{size} and in {up_to}{longest}.")
+
+
 def _busiest_method(run: Run) -> Iterator[Finding]:
     if len(times := call_times(run)):
         row = times.iloc[(times["count"] * times["mean_ms"]).argmax()].to_dict()
@@ -258,6 +286,9 @@ def _unmeasured(run: Run) -> Iterator[Finding]:
     if lacks_hosts and (count := run.meta.get("clients_cut_off")):  # as in a run of release 2.0.0
         text = f"Processes that were killed, or still at work at the end: {count:,}."
         yield Finding("open", f"{text} The time in which a host of entities was down is not recorded.")
+    if program_ops(run)["op"].isin(STEPS_OF_WAITS).any():
+        text = "The rows of locks, queues, limiters and transactions are single requests."
+        yield Finding("open", f"{text} A caller may have waited longer, across several of them.")
     if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "calls")):
         yield Finding("open", "The waits at the run's beginning are not known, because their rows were deleted.")
 

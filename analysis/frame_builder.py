@@ -22,7 +22,7 @@ import pyarrow as pa
 
 from raft_actors.errors import RunError
 from raft_actors.recording.columns import Columns
-from raft_actors.recording.schema import CALL_PHASES, FRAMES, Column, ColumnType, FrameSchema
+from raft_actors.recording.schema import ABANDONED, CALL_PHASES, FRAMES, Column, ColumnType, FrameSchema
 
 UTC_NS: Final = pd.DatetimeTZDtype("ns", "UTC")
 STRING: Final[Any] = pd.StringDtype()
@@ -41,6 +41,8 @@ MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 """Matches a member's number, as opposed to the name of another process."""
 PIECE_ROWS: Final = 10_000
 """A piece ends with the first line that brings it to this many rows."""
+CUT_SHORT_NS: Final = 250_000_000
+"""An operation that has waited this long when its client ends is a failure."""
 
 
 class FrameBuilder:
@@ -130,6 +132,8 @@ def build_frame(frame: FrameSchema, read: Callable[[Column], Any], utc_start_ns:
         _fill_latencies(columns)
     columns["time"] = pd.DatetimeIndex(times + int(utc_start_ns), dtype=UTC_NS, copy=False).array
     loaded = pd.DataFrame(columns, copy=False)
+    if frame.name == "ops" and (rows := _cut_short(loaded)) is not None:
+        loaded.loc[rows, "latency_ms"] = np.nan
     if frame.name == "calls":
         loaded["total_ms"] = loaded[list(CALL_PHASES)].sum(axis="columns", min_count=1).round(3)
     return loaded
@@ -145,6 +149,18 @@ def _fill_latencies(ops: dict[str, Any]) -> None:
     if (is_missing := np.isnan(ops["latency_ms"]) & ~returned.isna()).any():
         since = np.where(due.isna(), invoked, due.to_numpy("int64", na_value=0))
         np.divide(returned.to_numpy("int64", na_value=0) - since, 1e6, out=ops["latency_ms"], where=is_missing)
+
+
+def _cut_short(ops: pd.DataFrame) -> pd.Series[bool] | None:
+    """Marks the operations that had only just begun when their client ended. Their latency is not known.
+
+    This is decided here, because a frame that a user has filtered no longer shows a client's last invocation.
+    """
+    if "error" not in ops or not (is_abandoned := ops["error"].isin(ABANDONED)).any():
+        return None
+    last_invoked_ns = ops.groupby("client", observed=True)["t_invoke"].transform("max")
+    is_brief = ops["t_return"] - ops["t_invoke"] < CUT_SHORT_NS
+    return (is_abandoned & is_brief & (last_invoked_ns <= ops["t_return"])).fillna(False).astype(bool)
 
 
 def _to_pandas(column: Column, values: Any, order: Any = None) -> Any:

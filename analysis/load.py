@@ -41,6 +41,7 @@ OPS_ALWAYS: Final = (
     "latency_ms",
     "server",
     "term",
+    "error",
     "consistency",
 )
 """The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""

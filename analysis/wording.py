@@ -95,8 +95,13 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
     """Names a row of `run.faults`.
 
     Examples: "kill member 1", "kill peer 1" for one of its processes, "partition 0|1,2", "drop 5 %", "cut 0->*".
+    If the fault's call named a role: "kill leader", "kill leader's peer", "cut leader->*".
     """
     given = json.loads(params) if isinstance(params, str) else {}
+    if roles := roles_by_member(given):
+        target = "".join(roles.get(part, part) for part in re.split(r"(,|\||->)", str(target)))
+        if only := given.get("only"):
+            return f"{kind} {target}'s {only}"
     if member := re.fullmatch(r"(s?)(\d+)", str(target)):  # "1" is member 1, and "s1" is its server
         return f"{kind} {'server' if member[1] else given.get('only') or 'member'} {member[2]}"
     rules = [rule for rule in given.get("rules", ()) if rule["kind"] == kind]
@@ -104,6 +109,11 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
     amounts += ["{}..{} ms".format(*rule["ms"]) for rule in rules if isinstance(rule.get("ms"), list)]
     where = target if isinstance(target, str) and target != "*->*" else ""
     return " ".join(filter(None, [str(kind), " / ".join(dict.fromkeys(amounts)), where]))
+
+
+def roles_by_member(params: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the roles that a fault's call has named, by the text of each member's number: `{"2": "leader"}`."""
+    return {str(member): role for role, member in params.get("roles", {}).items()}
 
 
 def counted(count: int, what: str, plural: str = "") -> str:

@@ -88,7 +88,8 @@ def blocking(
     bare = unchecked(call)
 
     def request(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
-        result: T = self._calls.wait(*(call if options else bare)(self, *args, **options))  # type: ignore[misc]
+        build = call if options else bare
+        result: T = self._calls.wait(*(_timed(build) if self._calls.is_recorded else build)(self, *args, **options))
         return result
 
     def logic(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
@@ -99,6 +100,18 @@ def blocking(
         return update_wrapper(logic, call)
     _describe(request, call, "{}")
     return request
+
+
+def _timed(build: Callable[..., Any]) -> Callable[..., Any]:
+    """Makes a request's recorded latency include the time in `build`, which pickles the values."""
+
+    def timed(self: Any, /, *args: Any, **options: Any) -> Any:
+        called_ns = self._calls.runtime.now_ns()
+        request, timeout_s = build(self, *args, **options)
+        request.called_ns = called_ns
+        return request, timeout_s
+
+    return timed
 
 
 def discard_coroutine(result: object) -> bool:
@@ -120,8 +133,8 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
         return cast("Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]", call)
 
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
-        request, timeout_s = (call if options else bare)(self, *args, **options)
-        calls = self._calls
+        calls, build = self._calls, call if options else bare
+        request, timeout_s = (_timed(build) if calls.is_recorded else build)(self, *args, **options)
         # Only a read of many keys has `found`.
         waiting = calls.perform(request, timeout_s) if request.found is None else calls.perform_many(request, timeout_s)
         del request, args, options  # only the command's bytes have to wait for the answer
@@ -138,7 +151,8 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     bare = unchecked(call)
 
     def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> Future[T]:
-        future: Future[T] = self._calls.submit(*(call if options else bare)(self, *args, **options))
+        calls, build = self._calls, call if options else bare
+        future: Future[T] = calls.submit(*(_timed(build) if calls.is_recorded else build)(self, *args, **options))
         return future
 
     _describe(twin, call, "Future[{}]")
@@ -193,6 +207,7 @@ class Calls(Requester):
     ) -> None:
         super().__init__(shared, records, timeout_s, runtime)
         self.requests: Final = requests
+        self.is_recorded: Final = records.recorder.enabled
         self.is_closed = False
         self._on_close: Final[dict[WeakMethod[Callable[[], None]], None]] = {}
         """The methods that `close` calls, in order. There is no lock, because a signal handler may close the client."""

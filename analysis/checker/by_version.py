@@ -99,6 +99,9 @@ class OrderVerdict:
     seed: int | None = None
     """The run's seed, if the run was simulated."""
 
+    def __bool__(self) -> bool:
+        return bool(self.judgement)
+
     def __str__(self) -> str:
         calls, keys = counted(self.call_count, "call"), counted(len(self.undecided_keys), "key")
         lines = [f"{self.judgement.value}, {calls}, {keys} undecided"]

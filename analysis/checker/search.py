@@ -68,12 +68,15 @@ MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
 
 
 class Judgement(Enum):
-    """Whether a history is linearizable."""
+    """Whether a history is linearizable. Only OK is true, and so is only a verdict with that judgement."""
 
     OK = "ok"
     ILLEGAL = "illegal"
     UNKNOWN = "unknown"
     """The check could not decide, for example because its budget ran out. Never treat this as OK."""
+
+    def __bool__(self) -> bool:
+        return self is Judgement.OK
 
 
 class Spent(Enum):
@@ -104,6 +107,9 @@ class Verdict:
     """The budget that ran out, if the judgement is UNKNOWN."""
     seed: int | None = None
     """The run's seed, if the run was simulated."""
+
+    def __bool__(self) -> bool:
+        return bool(self.judgement)
 
     def rows(self) -> list[dict[str, Any]]:
         return [call.row() for call in self.failing]

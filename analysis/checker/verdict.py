@@ -71,7 +71,7 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunVerdict:
-    """The result of checking a run for linearizability."""
+    """The result of checking a run for linearizability. It is true only if the judgement is OK."""
 
     judgement: Judgement
     reasons: tuple[str, ...]
@@ -96,6 +96,9 @@ class RunVerdict:
     """How many operations of each kind the verdict does not cover, as in `{"enqueue": 40, "stale get": 2}`."""
     clock_bound_ns: int = 0
     """The most by which a client's corrected clock may differ from the recorder's; 0 if all ran on its machine."""
+
+    def __bool__(self) -> bool:
+        return bool(self.judgement)
 
     @property
     def call_count(self) -> int:

@@ -12,7 +12,7 @@ from matplotlib.axes import Axes
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.parts import BANDS, COLUMNS, breakdown
+from raft_actors.analysis.stats.parts import BANDS, COLUMNS, breakdown, largest_parts
 from raft_actors.analysis.wording import duration
 
 COLOURS: Final = {
@@ -41,6 +41,8 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
 
     The *median* is the mean of the operations from p45 to p55, and the *tail* is the mean of the slowest 1 %. A failure
     counts with its own latency. Of more than eight groups, the plot shows those with the slowest tails.
+
+    A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause.
 
     Args:
         run: A run, from `load_run`.
@@ -71,8 +73,9 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
             if text := next((each for each in texts if PERCENT_PER_CHARACTER * len(each) < percent), ""):
                 axes.text(begin + percent / 2, lane, text, ha="center", va="center", fontsize=7.5)
         left = left + percents
-    for lane, band, ms, cause in zip(lanes, table["band"], table["latency_ms"], table["cause"], strict=True):
-        axes.text(101, lane, f"{band} {duration(ms)}: {cause}", va="center", fontsize=8)
+    for lane, row, largest in zip(lanes, table.to_dict("records"), largest_parts(table), strict=True):
+        label = largest if largest == row["cause"] else f"{largest} (cause: {row['cause']})"
+        axes.text(101, lane, f"{row['band']} {duration(row['latency_ms'])}: {label}", va="center", fontsize=8)
     names = [fill(name, 28, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
     axes.set_yticks(lanes[:: len(BANDS)] + 0.5, map(literal, names), fontsize=8)
     axes.tick_params(axis="y", length=0)

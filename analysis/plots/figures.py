@@ -38,17 +38,24 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run
 from raft_actors.analysis.frames import concat, key_columns, simulated_seeds
 from raft_actors.analysis.plots.text import literal
-from raft_actors.analysis.plots.time_axis import end_ns, hatch_disturbances, mark_leaders, name_faults, shade_faults
+from raft_actors.analysis.plots.time_axis import (
+    character_ns,
+    end_ns,
+    hatch_disturbances,
+    mark_leaders,
+    name_faults,
+    shade_faults,
+)
 from raft_actors.analysis.run import Run, cached, origin_of, with_cache
-from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
+from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.faults import program_ops
 from raft_actors.analysis.stats.gaps import end_of, gaps_of_run
-from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
+from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag, snapshots
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import grouped_ops
-from raft_actors.analysis.wording import counted, percent, simulated
+from raft_actors.analysis.wording import byte_size, counted, duration, percent, simulated
 from raft_actors.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -61,6 +68,9 @@ ROLES: Final = {
     "paused": "#B0B0B0",
     "down": "#333333",
 }
+SNAPSHOTS: Final = {"installed": ("D", "#6A3D9A"), "taken": ("^", "#000000")}
+"""The marker and the colour of each kind of snapshot. Installed ones are rarer, so they get their labels first."""
+SNAPSHOT_PT: Final = 6.5
 SERIES: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#000000", "#D55E00")
 MARKERS: Final = "o^sDvP<>X*"
 BAND: Final[dict[str, Any]] = {"alpha": 0.18, "linewidth": 0}
@@ -122,15 +132,16 @@ class _SimulationMark(Text):
 def overview(run: Run) -> Figure:
     """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles.
 
-    A store of one member has no plot of roles.
+    A store of one member has a plot of roles only if it has taken a snapshot.
 
     Args:
         run: A run, from `load_run`.
     """
-    if has_one_member(require_run(run)):
+    has_snapshots = len(snapshots(require_run(run))) > 0
+    if has_one_member(run) and not has_snapshots:
         return _stacked(run, [plot_rate, plot_latency], [2.2, 3.6])
     lanes = max(3, run.events["member"].nunique())
-    return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, 0.4 * lanes])
+    return _stacked(run, [plot_rate, plot_latency, plot_members], [2.2, 3.6, (0.6 if has_snapshots else 0.4) * lanes])
 
 
 def has_one_member(run: Run) -> bool:
@@ -224,7 +235,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     edges = edges_at_faults(require_run(run), window, gaps_of_run(run).outages)
     axes, ops = axes_for(ax, run), run.ops
     # An answered operation is counted under its kind, and a failed one under its status.
-    names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string"))
+    names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string").where(is_failure(ops)))
     rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run.ops)
     if len(rates):
         answered = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
@@ -323,12 +334,15 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
 
 def _failed_note(ops: pd.DataFrame) -> str:
     """Returns the end of a title or label, such as " (2.5 % failed)"; "" if no operation failed."""
-    has_failed = ~is_answered(ops)
+    has_failed = is_failure(ops)
     return f" ({percent(has_failed.mean())} failed)" if has_failed.any() else ""
 
 
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots a lane for each member, showing its role, the terms in which it led, and when it was down or paused.
+
+    Below each lane are the snapshots that the member has taken or installed, with their sizes and durations as far as
+    there is space.
 
     Args:
         run: A run, from `load_run`.
@@ -339,6 +353,8 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     """
     axes, end = axes_for(ax, run), end_ns(run)
     members, shown = sorted(run.events["member"].dropna().unique()), set()
+    stored = snapshots(run)
+    height = 0.4 if len(stored) else 0.8
     for lane, member in enumerate(members):
         bars, colours = [], []
         for begin, until, state, term in spans_of(run, member, end):
@@ -350,11 +366,39 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
             if state == "leader" and width > TERM_WIDTH * end / 1e9:
                 axes.text(left + width / 2, lane, f"term {term}", ha="center", va="center", color="white", fontsize=8)
             shown.add(state)
-        axes.broken_barh(bars, (lane - 0.4, 0.8), facecolors=colours, linewidth=0)
+        axes.broken_barh(bars, (lane - height / 2, height), facecolors=colours, linewidth=0)
+        _draw_snapshots(axes, run, stored[stored["member"] == member], lane + 0.48)
     axes.set_yticks(range(len(members)), [f"member {member}" for member in members])
-    axes.set_ylim(len(members) - 0.4, -0.6)
+    axes.set_ylim(len(members) - (0.2 if len(stored) else 0.4), -0.6)
     roles = [Patch(color=colour, label=role.replace("_", "-")) for role, colour in ROLES.items() if role in shown]
-    return over_time(axes, run, "Who led", leaders=False, named=roles)
+    marks = [
+        Line2D([], [], marker=marker, color=colour, markersize=4, linestyle="", label=f"snapshot {how}")
+        for how, (marker, colour) in SNAPSHOTS.items()
+        if (stored["how"] == how).any()
+    ]
+    return over_time(axes, run, "Who led", leaders=False, named=[*roles, *marks])
+
+
+def _draw_snapshots(axes: Axes, run: Run, stored: pd.DataFrame, y: float) -> None:
+    """Draws a line for the time of each snapshot, and a marker at its end. Leaves out a label that would overlap."""
+    end_s, character_s = end_ns(run) / 1e9, character_ns(axes, run, SNAPSHOT_PT) / 1e9
+    stored = stored.assign(begin=stored["t_start"] / 1e9, end=stored["t_start"] / 1e9 + stored["duration_ms"] / 1000)
+    taken = list(zip(stored["begin"], stored["end"], strict=True))
+    for how, (marker, colour) in SNAPSHOTS.items():
+        if (rows := stored[stored["how"] == how]).empty:
+            continue
+        axes.hlines([y] * len(rows), rows["begin"], rows["end"], color=colour, linewidth=1.5)
+        axes.plot(rows["end"], [y] * len(rows), marker=marker, color=colour, markersize=4, linestyle="")
+        for begin, end, size_bytes, ms in rows[["begin", "end", "bytes", "duration_ms"]].to_numpy():
+            lines = byte_size(size_bytes), duration(ms)
+            width_s = character_s * max(map(len, lines))
+            for left in (end + character_s, begin - character_s - width_s):
+                if 0 <= left <= end_s - width_s and not any(
+                    low < left + width_s and left < high for low, high in taken
+                ):
+                    axes.text(left, y, "\n".join(lines), va="center", fontsize=SNAPSHOT_PT, color=colour)
+                    taken.append((left, left + width_s))
+                    break
 
 
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -499,7 +543,7 @@ def _draw_tail(axes: Axes, ops: pd.DataFrame, by: str, all_ms: pd.Series[float],
     # The step that ends at a latency shows the share that took at least that long, so shift by one row.
     latencies_ms = distribution["latency_ms"].to_numpy()
     longer = 1 - distribution["share"].shift(fill_value=0).to_numpy()
-    if failed_share := (~is_answered(ops)).mean():
+    if failed_share := is_failure(ops).mean():
         latencies_ms = np.append(latencies_ms, [latencies_ms.max(initial=all_ms.min()), 2 * all_ms.max()])
         longer = np.append(longer, [failed_share, failed_share])
     axes.step(latencies_ms, np.where(longer > 0, longer, np.nan), **style)

@@ -14,12 +14,12 @@ from typing import Any, Final, Literal
 
 import pandas as pd
 
-from raft_actors.analysis.answers import Finding, was_anything_lost, was_anything_slow
+from raft_actors.analysis.answers import Finding, stopped_members, was_anything_lost, was_anything_slow
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
-from raft_actors.analysis.frames import detail, is_of_actors, selected
+from raft_actors.analysis.frames import detail, is_of_actors
 from raft_actors.analysis.plots.actors import plot_actor_crashes, plot_attribute_writes, plot_call_times, plot_calls
 from raft_actors.analysis.plots.breakdown import plot_breakdown
 from raft_actors.analysis.plots.figures import (
@@ -43,15 +43,15 @@ from raft_actors.analysis.run import Run, origin_of, processes_of, with_cache
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times, host_deaths
 from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.disturbances import WARNING, stalls
-from raft_actors.analysis.stats.failures import is_answered
-from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets
+from raft_actors.analysis.stats.failures import is_failure
+from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
-from raft_actors.analysis.stats.parts import default_grouping, has_parts, slowest_operations
-from raft_actors.analysis.stats.replication import elections, rpc_latency
+from raft_actors.analysis.stats.parts import default_grouping, has_parts, meanings, slowest_operations
+from raft_actors.analysis.stats.replication import elections, rpc_latency, snapshots
 from raft_actors.analysis.stats.summary import QUANTILES, summary
 from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number, percent
 from raft_actors.errors import WrongArgumentType
-from raft_actors.recording.schema import ACTIVATION, COMMAND
+from raft_actors.recording.schema import ACTIVATION, COMMAND, SETUP_CLIENT
 
 SWEEP_INCHES: Final = 3.5
 """The height of a sweep's figure, which leaves space for the breakdown on the first screen."""
@@ -65,7 +65,10 @@ RANKED_NOTE: Final = (
     "A failure ranks as slower than every answer. A quantile has no number if it is among the failures, or has too few "
     "samples."
 )
-BY_FAULT_NOTE: Final = f"An operation counts where it was due, or else invoked. {RANKED_NOTE}"
+BY_FAULT_NOTE: Final = (
+    f"An operation counts where it was due or invoked, or with a fault that began in its first half. {RANKED_NOTE}"
+)
+SNAPSHOTS_NOTE: Final = "taken: from the member's own state. installed: transferred from another member."
 COLLECTIONS_NOTE: Final = (
     "The last counts of the run. live: entities in memory. sleeping: entities only in the store. overdue: messages "
     "that have been due for over a minute. failing: messages whose last delivery has failed."
@@ -136,6 +139,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     actors = [*_durable_actors(run), *_collections(run)]
     parts = [
         *map(command, detail(run.events[run.events["kind"] == COMMAND], "line").dropna().astype(str)),
+        *map(headline, stopped_members(run)),
         *([headline(lost[0]), experiment[0], breakdown, *experiment[1:]] if experiment else []),
         answers({"Was anything lost?": lost, "Was anything slow?": was_anything_slow(run)}),
         *_violations(verdict),
@@ -151,11 +155,13 @@ def _contents(run: Run) -> str:
     """Says what the program did, as in "35.3 s: 197 calls of 1 durable actor, on a store of 3 members"."""
     is_activation = run.calls["method"] == ACTIVATION
     actors = len({each.key for each in processes_of(run)})
-    entities, own_count = run.calls.loc[is_activation, "key"].nunique(), (~is_of_actors(run)).sum()
+    entities, own_count = run.calls.loc[is_activation, "key"].nunique(), len(program_ops(run))
     callees = [counted(actors, "durable actor")] if actors else []
     callees += [counted(entities, "entity", "entities")] if entities else []
     done = [f"{counted((~is_activation).sum(), 'call')} of {' and '.join(callees)}"] if callees else []
     done += [f"{counted(own_count, 'operation')} of your program"] if own_count or not done else []
+    if setup_count := (run.ops["client"] == SETUP_CLIENT).sum():
+        done.append(f"{setup_count:,} that only load the keys and read them back")
     members = f", on a store of {counted(size, 'member')}" if (size := run.meta.get("cluster_size")) else ""
     origin = f", {origin_of(run)}" if origin_of(run) else ""
     return f"{end_ns(run) / 1e9:,.1f} s{origin}: {', and '.join(done)}{members}"
@@ -175,7 +181,8 @@ def _causes(run: Run) -> tuple[str, str]:
     if not has_parts(run):
         return "", ""
     breakdown = picture("", plot_breakdown(run, default_grouping(run)).figure, alt="What the latency is made of")
-    return breakdown, table("The slowest operations", slowest_operations(run))
+    slowest = slowest_operations(run).drop(columns="why")
+    return breakdown, table("The slowest operations", slowest, " ".join(meanings(slowest["cause"])))
 
 
 def _by_fault(run: Run, title: str) -> str:
@@ -224,7 +231,9 @@ def _store(run: Run) -> Iterator[str]:
         yield _by_fault(run, "Operations by the faults in force")
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Stalls", stalls(run), STALLS_NOTE)
-    yield table("Operations of your program", summary(selected(run.ops, ~of_actors)), OPERATIONS_NOTE)
+    yield table("Snapshots", snapshots(run), SNAPSHOTS_NOTE)
+    yield table("Operations of your program", summary(program_ops(run)), OPERATIONS_NOTE)
+    yield table("Operations that load the keys and read them back", summary(run.ops[run.ops["client"] == SETUP_CLIENT]))
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
     yield table("Operations with a due time, timed from their invocation instead", summary(due_ops))
     yield table("Operations that load and save durable actors", summary(run.ops[of_actors]), OPERATIONS_NOTE)
@@ -304,7 +313,7 @@ def _with_fault_names(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
 
 def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
     """Recomputes latency from the invocation: the store's part. Users waited longer if a client fell behind."""
-    return ops.assign(latency_ms=(ops["t_return"] - ops["t_invoke"]).astype("float64") / 1e6)
+    return ops.assign(latency_ms=ops["latency_ms"] - (ops["t_invoke"] - ops["t_intended"]).astype("float64") / 1e6)
 
 
 @without_pyplot()
@@ -326,7 +335,7 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     findings = list(_differences(differences))
     for name, run in runs.items():
         if len(unmatched := run.ops[~run.ops["op"].isin(differences["op"])]):
-            kinds, failed = ", ".join(unmatched["op"].unique()), percent((~is_answered(unmatched)).mean())
+            kinds, failed = ", ".join(unmatched["op"].unique()), percent(is_failure(unmatched).mean())
             findings.append(Finding("open", f"Not compared: only run {name} has {kinds}, of which {failed} failed."))
     if differences.empty:
         findings.append(Finding("open", "The runs have no kind of operation in common."))

@@ -74,6 +74,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
 
     In a frame from `concat`, the runs that differ only in the key "seed" form one series: a line through their medians,
     in a band from their lowest to their highest value. Any other key separates series, unless it is the `parameter`.
+    If each run has one strength of a fault, as in a grid with the keys "drop" and "seed", the runs form one curve.
 
     Example:
         analysis.plot_sweep(analysis.concat({0: one, 1: other, 2: third}, names=["seed"]))
@@ -94,11 +95,16 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     """
     runs = list(_summarised_runs(run))
     parameter = _chosen_parameter(runs, parameter)
+    runs = _keyed_by(runs, parameter)
+    swept = _swept_across(runs, parameter)
     by_label: defaultdict[str, list[pd.DataFrame]] = defaultdict(list)
     for each in runs:
-        for label, steps in _series_of(each, parameter):
+        for label, steps in _series_of(each, parameter, swept):
             by_label[label].append(steps)
-    rows = {label: pd.concat(steps, ignore_index=True) for label, steps in islice(by_label.items(), len(SERIES))}
+    rows = {
+        label: pd.concat(steps, ignore_index=True).sort_values(parameter, kind="stable")
+        for label, steps in islice(by_label.items(), len(SERIES))
+    }
     seeds = {each.keys[SEED] for each in runs if SEED in each.keys}
     series = {label: _medians(steps, parameter) if seeds else steps for label, steps in rows.items()}
     drawn = pd.concat(rows.values()).drop_duplicates(["run", "fault"])
@@ -170,10 +176,61 @@ def _chosen_parameter(runs: Sequence[_SummarisedRun], given: str | None) -> str:
     return str(parameter)
 
 
-def _series_of(run: _SummarisedRun, parameter: str) -> Iterator[tuple[str, pd.DataFrame]]:
+def _keyed_by(runs: list[_SummarisedRun], parameter: str) -> list[_SummarisedRun]:
+    """If a fault's parameter varies only between the runs, makes it their key, in place of the keys that repeat it."""
+    found = [
+        {fault.parameters[parameter] for fault in chain(*run.sets.by_name.values()) if parameter in fault.parameters}
+        for run in runs
+    ]
+    if not all(len(each) == 1 or (not each and AMOUNT.fullmatch(parameter)) for each in found):
+        return runs
+    values = [min(each, default=0) for each in found]
+    if (count := len({*values})) == 1:
+        return runs
+    keys = pd.DataFrame([run.keys for run in runs])
+    repeats = [name for name in keys if keys[name].nunique() == len({*zip(keys[name], values, strict=True)}) == count]
+    return [
+        run._replace(keys={name: key for name, key in run.keys.items() if name not in repeats} | {parameter: value})
+        for run, value in zip(runs, values, strict=True)
+    ]
+
+
+def _swept_across(runs: Sequence[_SummarisedRun], key: str) -> set[str]:
+    """Returns the names of the faults and steps that a key of `concat` stands for: those whose strength occurs with
+    only one of the key's values."""
+    names, values = defaultdict(set), defaultdict(set)
+    for run in (run for run in runs if key in run.keys):
+        for fault in chain(*run.sets.by_name.values()):
+            given = fault.parameters.items()
+            if strength := tuple(each for each in given if type(each[1]) in (int, float) or each[0] == "network_name"):
+                names[strength].add(fault.name)
+                values[strength].add(run.keys[key])
+    if len({run.keys.get(key) for run in runs}) == 1:
+        return set()
+    return {name for strength in names if len(values[strength]) == 1 for name in names[strength]}
+
+
+def _steps_across(run: _SummarisedRun, swept: set[str]) -> dict[str, str]:
+    """Returns the run's sets by their series, which is named after the faults that are not `swept`.
+
+    The time before or after a swept fault is no step, or each run would have two points in the same series.
+    """
+    by_others: defaultdict[str, list[str]] = defaultdict(list)
+    for name in run.table["fault"]:
+        faults = {fault.name for fault in run.sets.by_name.get(name, ())}
+        others = (" + ".join(sorted(faults - swept)) or NO_FAULT) if faults & swept else name
+        by_others[others].append(name)
+    steps = {}
+    for others, names in by_others.items():
+        with_swept = [name for name in names if name != others] or names
+        steps |= {others: with_swept[0]} if len(with_swept) == 1 else {name: name for name in names}
+    return steps
+
+
+def _series_of(run: _SummarisedRun, parameter: str, swept: set[str]) -> Iterator[tuple[str, pd.DataFrame]]:
     """Yields the label and the steps of each series to which this run contributes."""
     if parameter in run.keys:
-        series = {name: {name: run.keys[parameter]} for name in run.table["fault"]}
+        series = {label: {name: run.keys[parameter]} for label, name in _steps_across(run, swept).items()}
     else:
         series = _series(run.sets, parameter)
     keys = [f"{name}={value}".removeprefix("run=") for name, value in run.keys.items() if name not in (SEED, parameter)]

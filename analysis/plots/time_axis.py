@@ -107,23 +107,26 @@ def hatch_disturbances(axes: Axes, run: Run) -> list[Artist]:
     return [Patch(label="disturbed\nby a stall", **HATCHED)] if spans else []
 
 
+def character_ns(axes: Axes, run: Run, font_pt: float) -> float:
+    """Returns how many nanoseconds of the time axis one character of a label covers."""
+    return end_ns(run) * CHARACTER_WIDTH_EM * font_pt / (AXES_SHARE * axes.bbox.width * PT_PER_INCH / axes.figure.dpi)
+
+
 def name_faults(axes: Axes, run: Run) -> int:
     """Writes each fault's name and gap above its start. Returns the height taken in points, 0 if they do not fit."""
     if run.faults.empty:
         return 0
-    faults, end = run.faults, end_ns(run)
+    faults, each_ns = run.faults, character_ns(axes, run, LABEL_PT)
     names = [
         shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
         for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
     ]
-    # How many nanoseconds of the time axis one character of a label covers.
-    character_ns = end * CHARACTER_WIDTH_EM * LABEL_PT / (AXES_SHARE * axes.bbox.width * PT_PER_INCH / axes.figure.dpi)
     gap_characters = len(f"gap 1,000 ms, {DISTURBED}" if len(disturbances(run)) else "gap 1,000 ms")
     # `leftmost_ns` holds where the leftmost label of each row begins; -inf while the row is empty.
     leftmost_ns, rows = [-math.inf] * ROWS_MAX, []
     # From right to left, so that a label in a higher row passes above the later ones, and its line crosses none.
     for start, name in reversed(list(zip(faults["t_start"], names, strict=True))):
-        right_ns = start + character_ns * (max(len(name), gap_characters) + 1)
+        right_ns = start + each_ns * (max(len(name), gap_characters) + 1)
         # One row above the highest label that this label would overlap.
         row = max((row + 1 for row, left_ns in enumerate(leftmost_ns) if -math.inf < left_ns < right_ns), default=0)
         if row == ROWS_MAX:

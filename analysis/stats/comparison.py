@@ -30,7 +30,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.run import Run, with_cache
-from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
+from raft_actors.analysis.stats.failures import is_failure, ranked_latencies
 from raft_actors.analysis.stats.gaps import Gaps, Outage, end_of, gaps_of_run
 from raft_actors.analysis.stats.outages import OPS_COLUMNS, describe_outages
 from raft_actors.analysis.stats.ranks import is_enough, rank
@@ -177,7 +177,7 @@ def _student(errors: float) -> float:
 def _samples(run: Run | pd.DataFrame, by: str) -> dict[Any, _Sample]:
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
     ranked = ops[[by, "t_invoke"]].assign(latency_ms=ranked_latencies(ops).clip(lower=LATENCY_MS_MIN))
-    if count := (ranked[by].isna() & ~is_answered(ops)).sum():
+    if count := (ranked[by].isna() & is_failure(ops)).sum():
         raise ConfigError(
             f"{count:,} operations failed and have no {by!r}, so the comparison would leave them out: compare by='op', "
             f"or pass `run.ops.dropna(subset={by!r})`"

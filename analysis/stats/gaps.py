@@ -82,13 +82,23 @@ def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
     return max(known if t_end is None else [*known, t_end], default=0)
 
 
+def _waiting_since(ops: pd.DataFrame) -> Any:
+    """Returns when each operation began to wait for the store. A value that is slow to pickle is no outage."""
+    invoked_ns = ops["t_invoke"].to_numpy("int64")
+    if not {"queued_us", "batch_ahead", "attempts"} <= {*ops}:
+        return invoked_ns
+    # Only a rejected attempt or a batch ahead makes the time in the client's queue a wait for the store.
+    is_own = ops["batch_ahead"].isna().to_numpy() & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
+    return invoked_ns + 1000 * is_own * ops["queued_us"].to_numpy("int64", na_value=0)
+
+
 class Gaps:
     """All gaps of a run, of writes and of reads."""
 
     def __init__(self, ops: pd.DataFrame, writes: Collection[str], t_end: int, clock_bound_ns: int) -> None:
         is_write = rows_with(ops, "op", *writes)
         is_read = ~is_write & ~rows_with(ops, "consistency", "stale")
-        invoked, returned = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(NEVER).to_numpy("int64")
+        invoked, returned = _waiting_since(ops), ops["t_return"].fillna(NEVER).to_numpy("int64")
         has_answer = is_answered(ops).to_numpy() & (returned != NEVER)
         self._writes, self._reads = (
             _GapsOfKind(invoked[rows], returned[rows], has_answer[rows], t_end) for rows in (is_write, is_read)

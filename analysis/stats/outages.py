@@ -21,7 +21,7 @@ from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, r
 from raft_actors.analysis.frames import detail, events_of, rows_with, typed_table
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
-from raft_actors.analysis.stats.failures import is_answered
+from raft_actors.analysis.stats.failures import is_answered, is_failure
 from raft_actors.analysis.stats.faults import aftermaths, fault_ends
 from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, Outage, end_of, gaps_of_run, run_end
 from raft_actors.analysis.stats.replication import CANDIDATES
@@ -232,7 +232,7 @@ def leader_gaps(
         gaps = gaps_of_run(run, frozenset(writes))
     else:
         gaps = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns)
-    failed = ops[~is_answered(ops)]
+    failed = ops[is_failure(ops)]
     states = events[events["kind"] == "state"]
     roles = events[events["kind"] == "role"].sort_values("t_event", kind="stable")
     roles = roles.assign(term=detail(roles, "term"), why=detail(roles, "why").astype("string")).dropna(subset="why")
@@ -324,7 +324,7 @@ class _Costs:
 
     def __init__(self, ops: pd.DataFrame) -> None:
         self._latencies_ms = ops["latency_ms"].to_numpy("float64", na_value=math.nan)
-        has_failed = ~is_answered(ops).to_numpy()
+        has_failed = is_failure(ops).to_numpy()
         self._has_failed_as = {
             status: has_failed & rows_with(ops, "status", status) for status in ("unknown", "not_done")
         }

@@ -9,7 +9,7 @@ Each process measures durations on its own clock, and the durations are nested:
 
 What a duration has beyond the ones inside it is a part too: the client's network, the server's queue, and the members'
 network. The *deciding call* is the append whose reply let the leader commit the entry. Rows are joined by member, term
-and log index. Only "no leader" compares two clocks, and nothing here reads the injected faults.
+and log index. Only elections and stalls are compared with another clock, and nothing here reads the injected faults.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import frame_of, require_run
-from raft_actors.analysis.frames import detail
+from raft_actors.analysis.frames import detail, events_of
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.faults import measured_ops
+from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.analysis.wording import counted, duration
 from raft_actors.errors import ConfigError, RunError
-from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT
+from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
 
 CAUSES: Final = {
     "sent late": "the program invoked it after its due time",
-    "client queue": "it waited in its client to be sent",
+    "client queue": "it waited in its client to be encoded and sent",
     "lost calls": "a call to the leader got no answer in time, and was repeated",
     "no leader": "it waited for an election",
     "finding leader": "the client was looking for the leader",
@@ -53,6 +54,14 @@ BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
 SLOWEST_COUNT: Final = 10
 BATCHES_AHEAD_MAX: Final = 64
 """How many of the batches ahead of an operation may share the blame for its time in the queue."""
+WAITS: Final = ("sent late", "client queue", "server queue")
+"""The parts that pass the blame on to what the operation has waited for."""
+SLOW_FACTOR: Final = 5
+"""A call that takes this many times its client's usual latency can be the cause of later calls' lateness."""
+USUAL_COUNT_MIN: Final = 10
+"""A kind of operation that a client has made this often has a usual latency of its own."""
+UNSEEN_STALL_NS: Final = 500_000_000
+"""An idle server looks at the clock this often, so its stall may have begun this much earlier than the run says."""
 _RECORDED: Final = (
     *("batch", "batch_ahead", "log_index"),
     *("queued_us", "seeking_us", "lost_us", "server_wait_us", "apply_us"),
@@ -76,7 +85,7 @@ def explain(run: Run) -> pd.DataFrame:
     negative. An operation without a latency has null parts.
 
     `cause` names the largest part, as in "lost calls". But the time that an operation has queued behind another batch
-    or log entry counts towards the cause of that batch or entry.
+    or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
 
     Args:
         run: A run, from `load_run`.
@@ -91,8 +100,9 @@ def explain(run: Run) -> pd.DataFrame:
     ops = frame_of(require_parts(run), "ops", *_RECORDED)
     entries = _entries_of(ops, run.logs)
     parts = _divide(run, entries)
+    stalled_ms = _move_stalls(run, parts)
     latency_ms = ops["latency_ms"].to_numpy()
-    codes = np.where(np.isnan(latency_ms), -1, _causes(ops, parts, entries))
+    codes = np.where(np.isnan(latency_ms), -1, _causes(ops, parts, entries, stalled_ms))
     table = pd.DataFrame(parts.T, index=ops.index, columns=list(COLUMNS.values()), copy=False)
     table.insert(0, "latency_ms", latency_ms)
     table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(list(CAUSES))), ops.index))
@@ -138,6 +148,10 @@ def _divide(run: Run, entries: pd.DataFrame) -> Any:
     no_leader = np.fmax(until_elected - before_election, 0)
     queued = np.minimum(queued, before_election)
     lost = np.minimum(lost, before_election - queued)
+    # A failure has no answer that names an election.
+    if (has_failed := np.isnan(applying) & (seeking > 0)).any():
+        searched = np.fmin(_overlap_ms(ops, *leaderless_spans(run)), before_attempt - queued - lost)
+        no_leader = np.where(has_failed, np.fmax(no_leader, searched), no_leader)
     assign("no leader", no_leader)
     assign("finding leader", np.round(before_attempt - no_leader - queued - lost, 9))
     assign("client queue", queued)
@@ -151,6 +165,40 @@ def _divide(run: Run, entries: pd.DataFrame) -> Any:
         assign(cause, entries[cause].to_numpy())
     assign("unexplained", left, left > 1e-9)  # less is an error of rounding
     return parts
+
+
+def _overlap_ms(ops: pd.DataFrame, begins_ns: Any, ends_ns: Any) -> Any:
+    """Returns how long each operation was in flight during these spans, which are sorted by their ends."""
+    if not len(ends_ns):
+        return np.zeros(len(ops))
+    begins_ns = np.maximum(begins_ns, np.append(-math.inf, ends_ns[:-1]))  # no time counts twice
+    edges_ns = np.column_stack([begins_ns, ends_ns]).ravel()
+    totals_ns = np.repeat(np.append(0, np.cumsum(ends_ns - begins_ns)), 2)[1:-1]
+    invoked, returned = (np.interp(_floats(ops[name]), edges_ns, totals_ns) for name in ("t_invoke", "t_return"))
+    return (returned - invoked) / 1e6
+
+
+def _move_stalls(run: Run, parts: Any) -> Any:
+    """Moves the time in which the answering server was stalled to the server's queue, and returns that time.
+
+    A stalled server reads no message, so its own durations miss the wait. The client takes it for a slow network, or
+    gives the call up and looks for the leader.
+    """
+    stalls = [each for each in events_of(run, STALL) if each.details.get("process") == "server"]
+    moved_ms = np.zeros(len(run.ops))
+    for member in {each.member for each in stalls}:
+        ends_ns, ms = np.array([(at_ns, details["ms"]) for at_ns, whose, details in stalls if whose == member]).T
+        rows = np.flatnonzero(_floats(run.ops["server"]) == member)
+        served, begins_ns = run.ops[["t_invoke", "t_return"]].take(rows), ends_ns - 1e6 * ms
+        seen_ms = sum(parts[_POSITIONS[cause], rows] for cause in ("server queue", *_REPLICATION, "applying"))
+        is_missed = _overlap_ms(served, begins_ns, ends_ns) > seen_ms
+        left_ms = np.where(is_missed, _overlap_ms(served, begins_ns - UNSEEN_STALL_NS, ends_ns) - seen_ms, 0)
+        for cause in ("confirming leader", "client network", "finding leader", "lost calls"):
+            taken_ms = np.minimum(parts[_POSITIONS[cause], rows], left_ms - moved_ms[rows])
+            parts[_POSITIONS[cause], rows] -= taken_ms
+            moved_ms[rows] += taken_ms
+    parts[_POSITIONS["server queue"]] += moved_ms
+    return moved_ms
 
 
 def _election_ms(run: Run) -> tuple[Any, Any]:
@@ -194,9 +242,11 @@ def _entries_of(ops: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
     causes = [*_REPLICATION, "applying"]
     ahead_ms = ahead[causes].fillna(0).to_numpy()
     entries["cause_ahead"] = np.array([_POSITIONS[cause] for cause in causes])[ahead_ms.argmax(axis=1)]
-    # Entries that overlap show a backlog. Without one, a longer wait is the leader's own, as in a stall.
+    # Entries that overlap form a backlog. A wait that is longer than its backlog is the leader's own, as in a stall.
     has_backlog = (ahead["t_committed"] > entries["t_appended"]) & ahead["disk"].notna()
-    entries["behind_ms_max"] = np.where(has_backlog, math.inf, ahead_ms.sum(axis=1))
+    backlogs = (~(has_backlog & is_above)).cumsum()
+    backlog_ns = ahead["t_committed"] - ahead["t_appended"].where(has_backlog).groupby(backlogs).transform("min")
+    entries["behind_ms_max"] = np.where(has_backlog, backlog_ns / 1e6, ahead_ms.sum(axis=1))
     return entries.reindex(groups.ngroup().fillna(-1).to_numpy("int64"))
 
 
@@ -231,7 +281,7 @@ def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFra
 # -- the cause ---------------------------------------------------------------------------------------------------------
 
 
-def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
+def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: Any) -> Any:
     """Returns the position in `CAUSES` of each operation's cause."""
     weights = np.nan_to_num(parts)
 
@@ -241,7 +291,8 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
         weights[causes, waiting] += ms
 
     causes_ahead = entries["cause_ahead"].fillna(0).to_numpy("int64")
-    pass_on("server queue", np.arange(len(ops)), causes_ahead, entries["behind_ms_max"].to_numpy())
+    behind_ms = np.minimum(entries["behind_ms_max"].to_numpy(), weights[_POSITIONS["server queue"]] - stalled_ms)
+    pass_on("server queue", np.arange(len(ops)), causes_ahead, behind_ms)
 
     # A batch holds up later ones only once it has left the queue itself. Its oldest operation stands for it.
     after_queue = _POSITIONS["client queue"] + 1
@@ -255,9 +306,39 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
     ahead = ahead_of[waiting]
     for _ in range(BATCHES_AHEAD_MAX):
         has_more_ahead = returned_ns[ahead_of[ahead]] > invoked_ns[waiting]
-        pass_on("client queue", waiting, causes[ahead], np.where(has_more_ahead, in_flight_ms[ahead], math.inf))
+        # The oldest batch takes the rest, but not the time before it existed, as while a value was pickled.
+        shared_ms = (returned_ns[ahead] - np.maximum(invoked_ns[ahead], invoked_ns[waiting])) / 1e6
+        pass_on("client queue", waiting, causes[ahead], np.where(has_more_ahead, in_flight_ms[ahead], shared_ms))
         waiting, ahead = waiting[has_more_ahead], ahead_of[ahead[has_more_ahead]]
+    if weights[_POSITIONS["sent late"]].any():
+        _pass_lateness_on(ops, weights)
     return weights.argmax(axis=0)
+
+
+def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
+    """A driver that waits for each answer is late after a slow call. So the slow calls that have ended since a client
+    was last on time share its lateness, but each takes no more than it has lasted."""
+    late_ms, others = weights[0], weights[1:]
+    took_ms, causes = pd.Series(others.sum(axis=0), ops.index), others.argmax(axis=0)
+    of_client = took_ms.groupby(ops["client"], observed=True)
+    of_kind = took_ms.groupby([ops["client"], ops["op"]], observed=True)
+    is_common = of_kind.transform("size") >= USUAL_COUNT_MIN
+    usual_ms = of_kind.transform("median").where(is_common, of_client.transform("median"))
+    slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
+    due_ns, invoked_ns, returned_ns = (_floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
+    for rows in of_client.indices.values():
+        if not slow_ms[rows].any():
+            continue
+        # These positions in `by_return` count the calls that had ended at each due time, and at each invocation.
+        by_return = np.take(rows, np.argsort(returned_ns[rows]))
+        at_due, at_invocation = (returned_ns[by_return].searchsorted(ns[rows], "right") for ns in (due_ns, invoked_ns))
+        when_on_time = np.maximum.accumulate(np.where(at_due < at_invocation, 0, at_invocation))
+        blamed = np.unique(causes[rows][slow_ms[rows] > 0])
+        totals_ms = np.pad(np.cumsum(slow_ms[by_return] * (causes[by_return] == blamed[:, None]), 1), ((0, 0), (1, 0)))
+        ahead_ms = totals_ms[:, at_invocation] - totals_ms[:, when_on_time]
+        passed_ms = ahead_ms * np.minimum(1, late_ms[rows] / np.maximum(ahead_ms.sum(axis=0), 1e-9))
+        others[np.ix_(blamed, rows)] += passed_ms
+        late_ms[rows] -= passed_ms.sum(axis=0)
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------
@@ -265,7 +346,10 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame) -> Any:
 
 def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
     """Returns a row for each `group` of operations and each `band` of `BANDS`, with the `count` of the band's
-    operations, their mean latency and parts, and the `cause` of most of their time. A failure has its own latency."""
+    operations, their mean latency and parts, and their `cause`. A failure has its own latency.
+
+    The cause is the largest of the mean parts. If that is one of `WAITS`, it is the cause of most of the band's time.
+    """
     parts = explain(run)
     ops, by = grouped_ops(run, by)
     by = list(dict.fromkeys(by))
@@ -284,9 +368,16 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
         time_by_cause = rows.groupby(["number", "cause"], observed=True)["latency_ms"].sum().sort_values()
         causes = time_by_cause.reset_index().groupby("number")["cause"].last()
         means = rows.drop(columns="cause").groupby("number").mean()
+        largest = largest_parts(means)
+        causes = causes.astype(object).where(largest.isin(WAITS), largest)
         tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
     return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values()]]
+
+
+def largest_parts(table: pd.DataFrame) -> pd.Series[Any]:
+    """Returns the name of each row's largest part."""
+    return pd.Series(np.array(list(CAUSES))[table[list(COLUMNS.values())].to_numpy().argmax(axis=1)], table.index)
 
 
 def breakdown_lines(table: pd.DataFrame) -> Iterator[str]:
@@ -311,3 +402,8 @@ def slowest_operations(run: Run) -> pd.DataFrame:
     causes = parts.loc[slowest.index, "cause"]
     shown = slowest.filter(["t_invoke", "client", "op", "key", "status", "latency_ms"])
     return shown.assign(cause=causes, why=causes.map(CAUSES))
+
+
+def meanings(causes: pd.Series[Any]) -> list[str]:
+    """Returns a sentence for each different cause."""
+    return [f"{cause}: {CAUSES[cause]}." for cause in causes.unique()]

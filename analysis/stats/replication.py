@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of
-from raft_actors.analysis.frames import detail
+from raft_actors.analysis.frames import detail, events_of, typed_table
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.summary import quantiles_by
 from raft_actors.checks import checked
@@ -144,3 +144,22 @@ def batch_sizes(rpcs: Run | pd.DataFrame) -> pd.DataFrame:
     table = counts.rename_axis("operations").reset_index(name="count")
     operations_so_far = (table["operations"] * table["count"]).cumsum()
     return table.assign(share=operations_so_far / max(1, operations_so_far.max() if len(operations_so_far) else 0))
+
+
+def snapshots(run: Run) -> pd.DataFrame:
+    """Returns a row for each snapshot that a member has stored during the run. `how` is "taken" from its own state, or
+    "installed" after a transfer from another member."""
+    rows = [
+        {
+            "t_start": at_ns - 1_000_000 * details["ms"],
+            "member": member,
+            "how": "installed" if details.get("how") == "fetched" else "taken",
+            "last_index": details.get("index"),
+            "bytes": details["bytes"],
+            "duration_ms": details["ms"],
+        }
+        for at_ns, member, details in events_of(run, "snapshot")
+        if at_ns >= 0 and {"ms", "bytes"} <= details.keys()
+    ]
+    dtypes = {"t_start": "int64", "member": "Int64", "how": "string", "last_index": "Int64", "bytes": "int64"}
+    return typed_table(rows, dtypes | {"duration_ms": "float64"})

@@ -1,6 +1,6 @@
 """Reconstructs each member's timeline from a recorded run: when it was leader, follower, down, paused and so on.
 
-analysis/plots/figures.py draws these spans.
+analysis/plots/figures.py draws these spans. For `explain`, this file also finds the times without a leader.
 
 Roles come from the member's own events. But a member that is killed or paused records no event, so "down" and "paused"
 come from the injected faults. After a death that was not injected, the member is down from its last event or sample.
@@ -10,11 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raft_actors.analysis.frames import detail
-from raft_actors.analysis.run import Run, cached
-from raft_actors.analysis.stats.faults import KILLS, hits_peer
+import numpy as np
+
+from raft_actors.analysis.frames import detail, events_of
+from raft_actors.analysis.run import Run, cached, trimmed_until_ns
+from raft_actors.analysis.stats.faults import KILLS, hits_peer, new_leaders
+from raft_actors.analysis.stats.gaps import NEVER, end_of
+from raft_actors.analysis.stats.replication import TOGETHER_NS
+from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S
 
 ABSENT: Final = ("down", "paused")
 SILENT_NS: Final = 3_000_000_000
@@ -45,6 +50,33 @@ def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
         after = [span._replace(begin=max(span.begin, end)) for span in spans]
         spans = [span for span in (*before, Span(begin, end, "paused"), *after) if span.begin < span.end]
     return [span for span in spans if span.begin < span.end]
+
+
+def leaderless_spans(run: Run) -> tuple[Any, Any]:
+    """Returns the begins and the ends of the times in which `events` and `samples` show no living leader.
+
+    Its election and each sample until it steps down are a leader's *signs of life*. It is missing from a sign to the
+    next if that is another election, if a round of samples in between lacks it, or after a long silence.
+    """
+    sampled_ns, sampled = run.samples["t_sample"].to_numpy("int64"), run.samples["member"].to_numpy("int64")
+    elected_ns, winners = new_leaders(run)
+    if not len(sampled_ns) or trimmed_until_ns(run, "events") is not None:
+        return np.empty(0), np.empty(0)
+    changes = [each for kind in ("role", "state") for each in events_of(run, kind)]
+    signs = [sampled_ns[:1], elected_ns[elected_ns > sampled_ns[0]]]
+    for member in np.unique(winners):
+        # The member leads if the latest election is its own, and is later than its latest loss of a role.
+        lost_ns = np.sort([-NEVER, *(at for at, who, of in changes if who == member and of.get("role") != "leader")])
+        own_ns = sampled_ns[(sampled == member) & (sampled_ns > elected_ns[0])]
+        latest = elected_ns.searchsorted(own_ns) - 1
+        is_in_office = elected_ns[latest] >= lost_ns[lost_ns.searchsorted(own_ns) - 1]
+        signs.append(own_ns[(winners[latest] == member) & is_in_office])
+    begins_ns = np.unique(np.concatenate(signs))
+    ends_ns = np.append(begins_ns[1:], max(begins_ns[-1], end_of(run.ops).max()))
+    misses_round = sampled_ns.searchsorted(begins_ns + TOGETHER_NS) < sampled_ns.searchsorted(ends_ns - TOGETHER_NS)
+    is_missing = misses_round | np.isin(ends_ns, elected_ns) | (ends_ns - begins_ns > SILENT_NS)
+    is_missing[-1] |= ends_ns[-1] - begins_ns[-1] > 2e9 * SAMPLE_INTERVAL_S  # no later sign proves that it lived
+    return begins_ns[is_missing], ends_ns[is_missing]
 
 
 def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str, int | None]]:

@@ -17,7 +17,7 @@ import pandas as pd
 
 from raft_actors.analysis.arguments import frame_of, positive_time_span
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.failures import is_answered, ranked_latencies
+from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.gaps import Outage, end_of
 from raft_actors.analysis.stats.summary import grouped_ops, quantiles_by
 from raft_actors.checks import SHARE, checked, each
@@ -136,7 +136,7 @@ def percentiles_between(edges: Any, ended: Any, ops: pd.DataFrame, quantiles: Se
     names = {"max_ms" if share == 1 else f"p{100 * share:g}_ms": share for share in quantiles}
     windows = pd.Series(_window_of(edges, ended), index=ops.index)
     table = pd.DataFrame(quantiles_by(ranked_latencies(ops), windows, len(edges) - 1, names))
-    return table.assign(failed_share=(~is_answered(ops)).groupby(windows).mean().reindex(table.index))
+    return table.assign(failed_share=is_failure(ops).groupby(windows).mean().reindex(table.index))
 
 
 def _window_of(edges: Any, ended: Any) -> Any:

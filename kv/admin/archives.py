@@ -86,7 +86,7 @@ class ArchiveOwner:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchiveReport:
-    """The contents and the condition of the archive at a store's `storage_path`."""
+    """The contents and the condition of the archive at a store's `storage_path`. It is true only without `flaws`."""
 
     uri: str
     points: tuple[ArchivePoint, ...]
@@ -109,6 +109,9 @@ class ArchiveReport:
     retain_bytes_max: int
     upload_every_s: float
     """`retain_s`, `retain_bytes_max` and `upload_every_s` are the settings in force, which the next start inherits."""
+
+    def __bool__(self) -> bool:
+        return not self.flaws
 
 
 def inspect_archive(

@@ -33,6 +33,7 @@ from raft_actors.kv.cli.bench_load import (
     keys_for,
     load,
     play,
+    prepare_replay,
     recorded,
 )
 from raft_actors.kv.cli.options import Common, command_options, say
@@ -113,8 +114,8 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 @click.option(
     "--replay",
     type=LocalPath(path_type=Path),
-    help="Instead of a workload, replay the operations of a recorded run with their keys, timing and sizes. Give the "
-    "run's directory, from `raft-kv start --record-dir`.",
+    help="Instead of a workload, replay the operations of a recorded run with their keys, timing and sizes. Keys that "
+    "the run only found are written first. Give the run's directory, from `raft-kv start --record-dir`.",
 )
 @click.option(
     "--seconds",
@@ -260,6 +261,9 @@ def bench(
     else:
         only_there = "applies only with --drop, --delay, --kill-leader or several rates"
         _reject(context, ("members", "raft", "data_dir", "record_dir"), only_there)
+        if replay is not None:
+            of_the_run = "cannot be combined with --replay, which takes its load from the run"
+            _reject(context, ("rate", "seconds", "workloads", "outstanding", "value_bytes"), of_the_run)
         one_rate = rate[0] if rate else None
         _measure(common, workloads or ("put", "get"), outstanding, one_rate, replay, seconds or LOAD_S, value_bytes)
         return
@@ -326,7 +330,8 @@ def _reject(context: click.Context, options: Sequence[str], why: str) -> None:
     """Raises `UsageError` if one of these options was given, after the command or before it."""
     for name in options:
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE or name in context.obj:
-            raise click.UsageError(f"--{name.replace('_', '-')} {why}. Leave the option out.")
+            flag = next(option.opts[0] for option in context.command.params if option.name == name)
+            raise click.UsageError(f"{flag} {why}. Leave the option out.")
 
 
 def _measure(
@@ -347,7 +352,7 @@ def _measure(
             calls = recorded(replay, prefix)
         except (RunError, ImportError) as rejection:
             raise click.ClickException(str(rejection)) from rejection
-        keys, seconds = sorted({call.key for call in calls}), math.inf
+        seconds = math.inf
         loads.append((f"replay of {replay.name}", calls, OUTSTANDING_MAX))
     else:
         for name in workloads:
@@ -363,6 +368,8 @@ def _measure(
             try:
                 if replay is None:
                     store.put_many(dict.fromkeys(keys, "x" * value_bytes))
+                else:
+                    prepare_replay(store, calls, prefix)
                 for name, calls_made, limit in loads:
                     rows += _rows(name, play(store, calls_made, limit, seconds))
             finally:

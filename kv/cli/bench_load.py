@@ -107,6 +107,24 @@ def recorded(path: Path, prefix: str) -> list[PlannedCall]:
     return sorted(calls, key=lambda call: call.due_s or 0.0)
 
 
+def prepare_replay(store: kv.Client, calls: Iterable[PlannedCall], prefix: str) -> None:
+    """Writes each key that the calls have found before they write it, with its recorded size. Also warms the client
+    up, so that no measured call has to find the leader or to open a session."""
+    written, sizes = set[str](), {prefix: 1}  # the prefix is no recorded key
+    for call in calls:
+        if call.operation != "get":
+            written.add(call.key)
+        elif call.value_bytes and call.key not in written:
+            sizes.setdefault(call.key, call.value_bytes)
+    if len(sizes) > 1:
+        say(f"Writing the keys that the run has found in the store: {len(sizes) - 1:,}.")
+    keys, per_round = list(sizes), max(1, min(KEYS_MAX, DATA_BYTES_MAX // max(sizes.values())))
+    for start in range(0, len(keys), per_round):
+        for future in [store.submit_put(key, "x" * sizes[key]) for key in keys[start : start + per_round]]:
+            future.result()
+    store.submit_get(prefix).result()
+
+
 def send_when_due(store: kv.Client, calls: Iterable[PlannedCall], now_s: Callable[[], float]) -> Iterator[float]:
     """Sends each call at its due time, and ends when all calls have ended.
 

@@ -147,10 +147,10 @@ def _plot_seeds(experiment: Experiment, plotted: dict[int, Any]) -> Any:
 
 
 def _count_failures(run: analysis.Run) -> tuple[int, int]:
-    from raft_actors.analysis.stats.failures import is_answered
+    from raft_actors.analysis.stats.failures import is_failure
     from raft_actors.analysis.stats.faults import measured_ops
 
-    has_failed = ~is_answered(measured_ops(run))
+    has_failed = is_failure(measured_ops(run))
     return int(has_failed.sum()), len(has_failed)
 
 

@@ -118,6 +118,7 @@ class StoreRequest(Request[T]):
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
     generation: SameGeneration | None = None
+    called_ns: int | None = None
 
     def asked(self) -> Row:
         return self.row(*self.known)

@@ -67,7 +67,7 @@ _ADDED: Final = Struct("<BQQq")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """The result of a commit."""
+    """The result of a commit. It is true only if all conditions held."""
 
     failed: int | None
     """The zero-based index of the first condition that did not hold, or None if all conditions held."""
@@ -79,6 +79,9 @@ class Committed:
     def held(self) -> bool:
         """Whether all conditions held, so that the changes in `then` were applied, and not those in `otherwise`."""
         return self.failed is None
+
+    def __bool__(self) -> bool:
+        return self.held
 
 
 class WaitPosition(NamedTuple):

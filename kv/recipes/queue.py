@@ -103,8 +103,9 @@ class Queue(QueueCalls):
         Raises:
             Full: The queue is full, and no capacity became free in time.
         """
+        called_ns = self._calls.runtime.now_ns()
         new_item = self._requests.new_item(item, key, delay_s)
-        return await self._put([new_item], self._deadline(timeout if block else 0), fence) > 0
+        return await self._put([new_item], called_ns, self._deadline(timeout if block else 0), fence) > 0
 
     @blocking
     async def put_nowait(self, item: Any) -> None:
@@ -116,7 +117,8 @@ class Queue(QueueCalls):
         Raises:
             Full: The queue is full.
         """
-        await self._put([self._requests.new_item(item)])
+        called_ns = self._calls.runtime.now_ns()
+        await self._put([self._requests.new_item(item)], called_ns)
 
     @blocking
     async def put_nowait_batch(self, items: Iterable[Any]) -> None:
@@ -129,7 +131,8 @@ class Queue(QueueCalls):
             Full: The queue does not have capacity for all items. None of them is added.
             InvalidArgument: There are more than 10,000 items.
         """
-        await self._put(self._requests.new_items(items))
+        called_ns = self._calls.runtime.now_ns()
+        await self._put(self._requests.new_items(items), called_ns)
 
     @blocking
     async def _load(self, items: Iterable[tuple[Any, ItemDetails]]) -> None:
@@ -138,7 +141,7 @@ class Queue(QueueCalls):
         for value, (key, delay_s, tries, error) in items:
             cut = None if error is None else error.encode(errors="backslashreplace")[:TEXT_BYTES_MAX]
             new_items.append(self._requests.new_item(value, key, delay_s)._replace(tries=tries, error=cut))
-        await self._put(new_items)
+        await self._put(new_items, None)
 
     # -- taking -------------------------------------------------------------------------------------------------------
 

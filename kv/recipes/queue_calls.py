@@ -307,15 +307,19 @@ class QueueCalls(NamedHandle):
     def _enqueue(self, items: Sequence[NewItem], waiting_lease_id: int = 0) -> Enqueue:
         return Enqueue(encode_name(self._name), self._declared(), items, waiting_lease_id)
 
-    async def _put(self, items: Sequence[NewItem], until_s: float = NO_WAIT, fence: LeaseToken | None = None) -> int:
+    async def _put(
+        self, items: Sequence[NewItem], called_ns: int | None, until_s: float = NO_WAIT, fence: LeaseToken | None = None
+    ) -> int:
         """Enqueues the items, and returns how many were added. If the queue is full, waits for a reservation before it
-        sends the items again."""
+        sends the items again. `called_ns`: when the call began to encode the items, for the first request's row."""
         contender = _Contender(self._calls, until_s)
         try:
             while True:
                 request = self._requests.enqueue(self._enqueue(items, contender.wait_field().waiter))
+                request = self._requests.fenced(request, fence)
+                request.called_ns, called_ns = called_ns, None
                 try:
-                    added = await self._waiter.call(self._requests.fenced(request, fence), self._answer_s(until_s))
+                    added = await self._waiter.call(request, self._answer_s(until_s))
                 except Full as full:
                     if not (contender.has_time and await self._wait_for_capacity(contender)):
                         raise QueueFull(

@@ -124,24 +124,28 @@ class Records:
             self.recorder.record("events", {"time": self.recorder.now_ns(), "kind": kind, "details": details})
 
     def begin(
-        self, op: str, asked: Callable[[], Row], measure: Measure
+        self, op: str, asked: Callable[[], Row], measure: Measure, called_ns: int | None = None
     ) -> Callable[[Result, OperationReport], None] | None:
-        """Begin the record of an operation that is invoked now. Returns the callback that writes the row when the
-        operation ends. If recording is off, returns None without calling `asked`."""
+        """Begin the record of an operation that was invoked at `called_ns` on the runtime's clock, or else now. Returns
+        the callback that writes the row when the operation ends. If recording is off, returns None without calling
+        `asked`."""
         if not self.recorder.enabled:
             return None
         process = self._runtime.process_id()
-        t_invoke, due_ns = self.recorder.now_ns(), _DUE_NS.get()
+        # The recorder's clock is read second, so `t_invoke` is never too early: that would weaken the checker.
+        now_ns, due_ns = self._runtime.now_ns(), _DUE_NS.get()
+        encoding_ns = 0 if called_ns is None else now_ns - called_ns
+        t_invoke = self.recorder.now_ns() - encoding_ns
         LAST_OP_ID.set(op_id := f"{self._prefix}-{process}-{next(self._numbers[process])}")
         row = {
             "op_id": op_id,
             "client": self.label or f"client-{process}",
             "op": op,
-            "t_intended": None if due_ns is None else t_invoke - self._overdue_ns(due_ns),
+            "t_intended": None if due_ns is None else t_invoke - self._overdue_ns(due_ns + encoding_ns),
             "t_invoke": t_invoke,
             **asked(),
         }
-        return partial(self._ended, row, measure, self._runtime.now_ns())
+        return partial(self._ended, row, measure, now_ns, encoding_ns)
 
     def _overdue_ns(self, due_ns: int) -> int:
         """Raises `ConfigError` for a time in the client's future, which `due_at` has checked by another clock."""
@@ -153,7 +157,9 @@ class Records:
             )
         return max(0, overdue_ns)
 
-    def _ended(self, row: Row, measure: Measure, invoked_ns: int, result: Result, report: OperationReport) -> None:
+    def _ended(
+        self, row: Row, measure: Measure, encoded_ns: int, encoding_ns: int, result: Result, report: OperationReport
+    ) -> None:
         t_return = self.recorder.now_ns()  # first, so that the cost of recording does not count as latency
         status, error = "ok", None
         try:
@@ -173,5 +179,6 @@ class Records:
             **columns,
         }
         if report.timing is not None:
-            row |= report.timing.columns(invoked_ns)
+            row |= report.timing.columns(encoded_ns)
+            row["queued_us"] += encoding_ns // 1000
         self.recorder.record("ops", row)

@@ -222,7 +222,11 @@ class Requester:
         if not self.records.recorder.enabled:
             return group_client, timeout_s, None
         TIMEOUT("timeout_s", timeout_s)  # before numbering the record: a gap in the numbers looks like a lost record
-        return group_client, timeout_s, self.records.begin(request.op, request.asked, request.measure)
+        return (
+            group_client,
+            timeout_s,
+            self.records.begin(request.op, request.asked, request.measure, request.called_ns),
+        )
 
 
 def end_clients(group: str, *, keep_unflushed: bool = False) -> None:

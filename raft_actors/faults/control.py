@@ -96,7 +96,8 @@ class Faults(RuleBuilder[str | None], Closing):
     fault of the same kind and scope replaces another.
 
     A call that begins a fault also takes "leader" and "follower". Each means the one member that `pick` finds at that
-    moment, and the fault's row has that member's number. If there is none, the call raises `FaultFailed`.
+    moment. If there is none, the call raises `FaultFailed`. The fault's row has that member's number and its role, and
+    the analysis names the fault by the role, as in "kill leader".
 
     `Simulation.faults` is such a handle too. There, a fault takes effect at once and all times are virtual. The faults
     that need files, actors or machines raise an error: remove_actor, fail_disk, fill_object_store, wipe, damage and

@@ -35,6 +35,7 @@ from raft_actors.faults.model.rules import (
     Topology,
     member_of_node,
     nodes_of,
+    role_params,
 )
 from raft_actors.faults.model.transit import Report
 
@@ -234,7 +235,8 @@ class FaultLog:
                 yield fault, rest
 
     def _begin_rules(self, kind: str, rules: Sequence[Rule], now_ns: int) -> Fault:
-        fault = self.begin(kind, _target_of(rules[0]), {"rules": [rule.row() for rule in rules]}, now_ns)
+        roles = role_params(node for rule in rules for node in nodes_of(rule))
+        fault = self.begin(kind, _target_of(rules[0]), {"rules": [rule.row() for rule in rules], **roles}, now_ns)
         fault.rules = tuple(rules)
         self._open[fault.fault_id] = fault
         for rule in rules:

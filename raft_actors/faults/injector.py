@@ -257,7 +257,7 @@ class FaultInjector:
             self._subscribers.answered(subscriber)
         return Orders(
             version=self._version,
-            seed=f"{self._seed}/{report.node}",
+            seed=f"{self._seed}/{report.node}/{subscriber.stream}",
             rules=self._plan.rules,
             ended=dict(subscriber.ended),
         )

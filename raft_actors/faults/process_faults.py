@@ -41,7 +41,7 @@ from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, Ta
 from raft_actors.failures import describe
 from raft_actors.faults.fault_log import Fault, FaultLog
 from raft_actors.faults.lasting import SUBJECTS, ActiveFault, LastingFaults, lasting_params
-from raft_actors.faults.model.rules import Node
+from raft_actors.faults.model.rules import Node, role_params
 from raft_actors.faults.node_agent import RayNodeAgent
 from raft_actors.faults.validation import check_kill, member_number, process_names
 from raft_actors.network.actors import ACTOR_ENDED, find_actor
@@ -307,7 +307,7 @@ class ProcessFaults:
     ) -> Fault:
         """Logs the fault's start once the machine's agent is ready. A machine that is new has no agent yet."""
         await self._ask(_node_id_of(processes), "ping")
-        return self._fault_log.begin(kind, str(node), params, now_ns())
+        return self._fault_log.begin(kind, str(node), {**params, **role_params([node])}, now_ns())
 
     async def _inject(
         self, fault: Fault, processes: Mapping[Node, _Process], action: str, *arguments: Any, ends: bool = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,6 +15,8 @@ AWAKE_TICKS: Final = 30
 """Ticks without a poll after which the injector stops waiting for a process."""
 KNOWN_TICKS: Final = 600
 """Ticks without a poll after which the injector forgets a process and the orders about its held messages."""
+NODES_MAX: Final = 4096
+"""The most nodes whose subscribers are numbered separately. Those of further nodes share one counter."""
 
 
 @dataclass(slots=True)
@@ -23,6 +26,8 @@ class Subscriber:
     report: Report
     seen_tick: int
     """The tick at which the process last showed that it is alive."""
+    stream: int
+    """Numbers the subscribers of one node, so that each client of a label, and each restart, draws its own faults."""
     ended: dict[int, bool] = field(default_factory=dict)
     """By number: held messages to deliver (True) or drop (False). Each stays until the process stops reporting it."""
 
@@ -44,6 +49,7 @@ class Subscribers:
         self._is_process_paused = is_paused
         self._by_process: dict[str, Subscriber] = {}
         self._tick = 0
+        self._streams: Counter[Node | None] = Counter()
         self.members: set[int] = set()
         """Members that have ever subscribed."""
 
@@ -65,12 +71,20 @@ class Subscribers:
             for process, other in list(self._by_process.items()):
                 if other.report.node == report.node and not self._is_polling(other):
                     del self._by_process[process]
-            subscriber = self._by_process[report.process] = Subscriber(report, self._tick)
+            subscriber = self._by_process[report.process] = Subscriber(
+                report, self._tick, self._next_stream(report.node)
+            )
         subscriber.report = report
         subscriber.seen_tick = self._tick
         waiting = {held.number for held in report.held}
         subscriber.ended = {number: arrive for number, arrive in subscriber.ended.items() if number in waiting}
         return subscriber
+
+    def _next_stream(self, node: Node) -> int:
+        """Counts by node, so that a seed gives a member the same draws in whichever order the others subscribe."""
+        counted = node if node in self._streams or len(self._streams) < NODES_MAX else None
+        self._streams[counted] += 1
+        return self._streams[counted]
 
     def answered(self, subscriber: Subscriber) -> None:
         """Marks the subscriber as seen: it could not poll again while its last poll was waiting here."""

@@ -16,7 +16,7 @@ from typing import Any
 from raft_actors.core.configuration import majority
 from raft_actors.core.incarnations import succession_order
 from raft_actors.core.types import MemberId
-from raft_actors.faults.model.rules import Cut, Message, Node, Part, Rule
+from raft_actors.faults.model.rules import Cut, Message, Node, Part, Rule, picked
 from raft_actors.peer.status import PeerRow
 
 
@@ -68,7 +68,8 @@ def roles_in(rows: Sequence[Mapping[str, Any]], rules: Sequence[Rule], excluded:
         }
         if len(supporters) >= majority(len(claimant["voters"])):
             followers = supporters.difference([leader], excluded)
-            return {"leader": leader, "follower": _first_after(leader, followers)} if followers else {"leader": leader}
+            found = {"leader": leader, "follower": _first_after(leader, followers)} if followers else {"leader": leader}
+            return {role: picked(role, member) for role, member in found.items()}
     return {}
 
 

@@ -45,6 +45,8 @@ STALL_MS_MIN: Final = 250
 STALLS_SINCE_FORMAT: Final = 14
 PARTS_SINCE_FORMAT: Final = 15
 """The first format with the frame `logs`, and with the columns of `ops` that `analysis.explain` needs."""
+ABANDONED: Final = ("ClientClosed", "OperationError")
+"""The `error` of an operation whose client was closed, and of one that was cancelled before it was sent."""
 SETUP_CLIENT: Final = "bench-setup"
 """The `client` that loads the keys of a fault experiment, and reads them back. Its operations are in no step."""
 STEP_START: Final = "step_start"
@@ -160,11 +162,12 @@ OPS: Final = FrameSchema(
         Column("key", "the key, or the name of a lock, semaphore, barrier, queue or limiter; null for none or many"),
         Column("status", "how it ended", required=True, values=("ok", "not_done", "unknown")),
         _time_or_null("t_intended", "when it was due, as given to `due_at`; null if no due time was given"),
-        _time("t_invoke", "when the client began, before its first attempt"),
+        _time("t_invoke", "when the client began, before it encoded the request"),
         _time_or_null("t_return", "when the client had the outcome; null if it never had one"),
         _number(
             "latency_ms",
-            "t_return - t_intended, without a due time t_return - t_invoke; computed when a row leaves it out",
+            "t_return - t_intended, without a due time t_return - t_invoke; computed when a row leaves it out;"
+            " null if the end of its client has cut it short",
             "ms",
         ),
         _count("attempts", "requests sent for it, retries included", "count"),

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 from raft_actors.core.types import MemberId
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules
 from raft_actors.faults.lasting import ActiveFault, LastingFaults, lasting_params
-from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of
+from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of, role_params
 from raft_actors.faults.model.transit import HeldCall, Report
 from raft_actors.faults.targets import roles_in
 from raft_actors.faults.validation import (
@@ -219,7 +219,7 @@ class SimulatedProcessFaults:
             self.restart(member)
 
     def _begin(self, kind: str, node: Node, names: Sequence[Node], params: dict[str, Any]) -> Fault:
-        fault = self._log.begin(kind, str(node), params, self._now_ns())
+        fault = self._log.begin(kind, str(node), params | role_params([node]), self._now_ns())
         # As on Ray, the effect of a fault is unknown if its processes were gone already.
         fault.took_effect = any(self._process(name) is not None for name in names) or None
         return fault

@@ -343,6 +343,24 @@ def nodes_of(rule: Rule) -> list[Node]:
     return named
 
 
+class PickedMember(int):
+    """The number of the member that a role meant. It remembers the role, so that the fault's row can name it."""
+
+    role: str
+
+
+def picked(role: str, member: int) -> PickedMember:
+    found = PickedMember(member)
+    found.role = role
+    return found
+
+
+def role_params(nodes: Iterable[Node]) -> dict[str, object]:
+    """Returns the entry of a fault's `params` for the roles among its nodes, such as `{"roles": {"leader": 2}}`."""
+    roles = {node.role: int(node) for node in nodes if isinstance(node, PickedMember)}
+    return {"roles": roles} if roles else {}
+
+
 def with_members(rule: Rule, members: Mapping[Node, int]) -> Rule:
     """Returns the rule with each role replaced by its number in `members`."""
 

@@ -21,6 +21,7 @@ from raft_actors.kv.server.store_server import StoreServer
 from raft_actors.protocol.application_messages import Attached, NotReady, Restore
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import SliceRequest
+from raft_actors.recording.schema import STALL, STALL_MS_MIN
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.link import LinkAtServer, LinkToFailedPeer
 from raft_actors.simulation.member.loop import LoopFuture, LoopProcess
@@ -131,7 +132,10 @@ class ServerProcess(LoopProcess):
         return self._world.rng.randbytes(count)
 
     def check_process(self, due_s: float) -> None:
-        """Does nothing: stalls and memory are not simulated."""
+        """Reports a stall, as a real server does through its peer. Memory is not simulated."""
+        if (late_ms := round(1000 * (self.now_s() - due_s))) >= STALL_MS_MIN and self.member.peer is not None:
+            details: dict[str, object] = {"process": "server", "ms": late_ms, "cpu_ms": 0}
+            self._world.observer.event_reported(self.member.member_id, STALL, details)
 
     def end_process(self) -> None:
         self.member.restart_server()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -204,3 +205,96 @@ def test_a_sync_that_outlasts_its_call_is_still_the_disk() -> None:
         store.put("k", 1)
         store.put("k", 2)
     assert analysis.explain(sim.run)["cause"].iloc[-1] == "disk"
+
+
+@pytest.mark.parametrize(("members", "op"), [(3, "put"), (5, "get")])
+@pytest.mark.parametrize("down", ["with the leader", "followers", "all"])
+def test_a_search_without_a_living_leader_is_no_leader(members: int, op: str, down: str) -> None:
+    with simulate(members, seed=1) as sim:
+        store = sim.connect(timeout_s=3)
+        store.put("k", 0)
+        leader = sim.faults.pick("leader")
+        order = sorted(range(members), key=lambda member: (member == leader) == (down == "followers"))
+        sim.faults.kill(*order[: members if down == "all" else members // 2 + 1], stay_down=True)
+        for _ in range(3):
+            assert (store.submit_put("k", 1) if op == "put" else store.submit_get("k")).exception()
+    assert list(explained(replace(sim.run, faults=pd.DataFrame()))["cause"][1:]) == ["no leader"] * 3
+
+
+def test_a_client_that_is_cut_off_has_a_leader_even_if_samples_are_rare() -> None:
+    with simulate() as sim:
+        store = sim.connect("c", timeout_s=3)
+        store.put("k", 0)
+        sim.faults.isolate("c")
+        for _ in range(3):
+            assert store.submit_put("k", 1).exception()
+    samples = sim.run.samples
+    for kept in (samples, samples[samples["t_sample"] // 500_000_000 % 3 == 0], samples[:0]):
+        assert not explained(replace(sim.run, samples=kept))["no_leader_ms"].any()
+
+
+@pytest.mark.parametrize("members", [3, 5])
+def test_a_queue_passes_on_no_more_than_its_backlog_took(members: int) -> None:
+    with simulate(members, seed=1) as sim:
+        store = sim.connect()
+        for number in range(40):
+            if number == 10:
+                sim.faults.pause("leader", only="peer", for_s=0.3)
+            store.submit_put(f"k{number}", 0)
+            sim.sleep(0.02)
+    causes = explained(sim.run).query("latency_ms > 40")["cause"]
+    assert (len(causes) > 10, {*causes}) == (True, {"server queue"})
+
+
+@pytest.mark.parametrize("op", ["put", "get"])
+@pytest.mark.parametrize(("members", "idle_s", "for_s"), [(3, 0.05, 1), (5, 0.3, 1), (3, 0.1, 0.8), (3, None, 0.35)])
+def test_a_stalled_server_is_the_servers_queue(op: str, members: int, idle_s: float | None, for_s: float) -> None:
+    """Without `idle_s`, the server has read the call before it stalls."""
+    with simulate(members, seed=1) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        sim.sleep(idle_s or 0)
+        future = store.submit_put("k", 1) if op == "put" else store.submit_get("k")
+        sim.sleep(0 if idle_s else 0.001)
+        sim.faults.pause("leader", only="server", for_s=for_s)
+        future.result()
+    row = explained(sim.run).iloc[-1]
+    assert (row["cause"], row["server_queue_ms"] > 900 * for_s) == ("server queue", True)
+    assert analysis.summary(sim.run, "fault")["warning"].isna().all()
+
+
+def driven(per_s: float, disturb: Callable[[Any], object], op: str = "put", members: int = 3) -> pd.DataFrame:
+    """Explains 150 blocking calls with due times. `disturb` comes before the 50th."""
+    with simulate(members, seed=1) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        began_s = sim.now_s
+        for number in range(150):
+            if number == 50:
+                disturb(sim)
+            sim.sleep(max(0, began_s + number / per_s - sim.now_s))
+            with sim.due_at(began_s + number / per_s):
+                store.put("k", number) if op == "put" else store.get("k")
+    return explained(sim.run)
+
+
+@pytest.mark.parametrize(("kind", "op", "members"), [("kill", "put", 3), ("isolate", "get", 5), ("pause", "put", 5)])
+def test_lateness_has_the_cause_of_the_slow_call_before(kind: str, op: str, members: int) -> None:
+    late = driven(50, lambda sim: getattr(sim.faults, kind)("leader"), op, members).query("latency_ms > 30")
+    assert (len(late) > 30, {*late["cause"]}) == (True, {"no leader"})
+
+
+@pytest.mark.parametrize(("per_s", "sleep_s"), [(50, 1), (1000, 0)], ids=["sleeps", "asks for too much"])
+def test_a_driver_that_is_late_by_itself_has_sent_late(per_s: float, sleep_s: float) -> None:
+    late = driven(per_s, lambda sim: sim.sleep(sleep_s)).query("latency_ms > 30")
+    assert (len(late) > 30, {*late["cause"]}) == (True, {"sent late"})
+
+
+def test_the_label_of_a_bar_begins_with_its_largest_part(slow_disks: analysis.Run) -> None:
+    """In the made run, two of the three slowest gets have the cause "applying", but the network is the largest part."""
+    timed = {"queued_us": 0, "seeking_us": 0, "lost_us": 0, "server_wait_us": 0}
+    slowest = [op(at, 100, name="get") | timed | {"apply_us": us} for at, us in enumerate((51_000, 51_000, 0))]
+    made = run_of([*slowest, *(op(5, 1, name="get") for _ in range(250))])
+    for run, label in ((made, "client network"), (slow_disks, "client queue (cause: disk)")):
+        texts = analysis.plot_breakdown(run, "op", ax=Figure().subplots()).texts
+        assert [each.get_text().split(": ", 1)[1] for each in texts if each.get_text().startswith("tail")] == [label]
