@@ -39,6 +39,7 @@ from raft_actors.recording.schema import (
     DURABLE_KEYS,
     HOST_START,
     RUN_FORMAT,
+    SETUP_CLIENT,
     STALL_MS_MIN,
     STALLS_SINCE_FORMAT,
 )
@@ -174,10 +175,14 @@ def _disturbances(run: Run) -> Iterator[Finding]:
 
 
 def _unanswered(run: Run) -> Iterator[Finding]:
-    of_actors, has_failed = is_of_actors(run), is_failure(run.ops)
-    for is_own, whose in ((~of_actors, "your program"), (of_actors, "durable actors")):
+    of_actors, of_setup, has_failed = is_of_actors(run), run.ops["client"] == SETUP_CLIENT, is_failure(run.ops)
+    for is_own, whose in (
+        (~of_actors & ~of_setup, "of your program"),
+        (of_actors, "of durable actors"),
+        (of_setup, "that load the keys and read them back"),
+    ):
         if len(failed := run.ops[is_own & has_failed]):
-            text = f"{len(failed):,} of {counted(is_own.sum(), 'operation')} of {whose} failed"
+            text = f"{len(failed):,} of {counted(is_own.sum(), 'operation')} {whose} failed"
             text += f" ({percent(len(failed) / is_own.sum())})"
             errors = failed["error"].astype("string").fillna(failed["status"].astype("string")).value_counts()
             yield Finding("open", f"{text}: {', '.join(f'{count:,} {name}' for name, count in errors.items())}.")

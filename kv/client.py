@@ -546,7 +546,7 @@ class Client:
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
 
         Returns:
-            A `Committed`, which says whether the conditions were true and has the new versions.
+            A `Committed`, which is true if the conditions were true, and has the new versions.
 
         Raises:
             InvalidArgument: There are more than 10,000 keys or conditions.

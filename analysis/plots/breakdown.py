@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from textwrap import fill
 from typing import Any, Final
 
@@ -32,8 +32,9 @@ COLOURS: Final = {
     "unexplained": "#F2F2F2",
 }
 GROUPS_MAX: Final = 8
-PERCENT_PER_CHARACTER: Final = 1.05
-"""The width that a label needs within a bar."""
+LINE_CHARACTERS: Final = 150
+"""How many characters fit across the figure: a group's name, its bar, and the bar's label."""
+NAME_CHARACTERS: Final = 28
 
 
 def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
@@ -62,6 +63,9 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
         table = table[table["group"].isin(tails.nlargest(GROUPS_MAX, "latency_ms")["group"])]
         title += f": the {GROUPS_MAX} slowest of {len(tails):,} groups"
     axes = axes_for(ax, run, height=1.5 + 0.22 * len(table))
+    labels = list(map(_label, table.to_dict("records"), largest_parts(table)))
+    names = [fill(name, NAME_CHARACTERS, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
+    bar_characters = LINE_CHARACTERS - NAME_CHARACTERS - max(map(len, labels), default=0)
     positions = np.arange(len(table))
     lanes, left = positions + 0.4 * (positions // len(BANDS)), np.zeros(len(table))
     for cause, column in COLUMNS.items():
@@ -70,13 +74,11 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
             axes.barh(lanes, percents, left=left, height=0.9, color=COLOURS[cause], label=cause)
         for lane, begin, percent, ms in zip(lanes, left, percents, table[column], strict=True):
             texts = (f"{cause} {duration(ms)}", cause)
-            if text := next((each for each in texts if PERCENT_PER_CHARACTER * len(each) < percent), ""):
+            if text := next((each for each in texts if 100 * len(each) < percent * bar_characters), ""):
                 axes.text(begin + percent / 2, lane, text, ha="center", va="center", fontsize=7.5)
         left = left + percents
-    for lane, row, largest in zip(lanes, table.to_dict("records"), largest_parts(table), strict=True):
-        label = largest if largest == row["cause"] else f"{largest} (cause: {row['cause']})"
-        axes.text(101, lane, f"{row['band']} {duration(row['latency_ms'])}: {label}", va="center", fontsize=8)
-    names = [fill(name, 28, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
+    for lane, label in zip(lanes, labels, strict=True):
+        axes.text(101, lane, label, va="center", fontsize=8)
     axes.set_yticks(lanes[:: len(BANDS)] + 0.5, map(literal, names), fontsize=8)
     axes.tick_params(axis="y", length=0)
     axes.set(xlim=(0, 100), ylim=(lanes.max(initial=0) + 0.6, -1.3))
@@ -87,3 +89,8 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
         style: dict[str, Any] = {"frameon": False, "fontsize": 8, "borderaxespad": 0, "columnspacing": 1}
         axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=6, handlelength=1, **style)
     return axes
+
+
+def _label(row: Mapping[Any, Any], largest: str) -> str:
+    cause = "" if largest == row["cause"] else f" (cause: {row['cause']})"
+    return f"{row['band']} {duration(row['latency_ms'])}: {largest}{cause}"

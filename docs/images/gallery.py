@@ -45,15 +45,15 @@ def hurt(inject: faults.Faults) -> None:
     """Let it work for eight seconds, and again after each fault."""
     time.sleep(8)
     for only in ("peer", None):
-        inject.kill(kv.status("gallery").leader, only=only)
+        inject.kill("leader", only=only)
         time.sleep(8)
         while any(member.state != "running" for member in kv.status("gallery").members):
             time.sleep(1)  # else two of three would be missing next
-    inject.isolate(next(member for member in range(3) if member != kv.status("gallery").leader))
+    inject.isolate("follower")
     time.sleep(6)
     inject.heal()
     time.sleep(8)
-    inject.pause(kv.status("gallery").leader, for_s=3)
+    inject.pause("leader", for_s=3)
     time.sleep(8)
     inject.check()
 

@@ -148,6 +148,7 @@ class TestLinks:
         with pytest.raises(FaultFailed, match="has no leader"):
             injector.kill("leader")
         assert injector.resume(third)
+        assert [row["params"]["roles"] for row in injector.faults()[-2:]] == [{"leader": first}, {"follower": third}]
 
     @pytest.mark.quick
     def test_a_partition_leaves_each_client_with_its_side(self, injector: Faults, c1: kv.Client, c2: kv.Client) -> None:

@@ -87,6 +87,13 @@ def checked(path: Path, **options: Any) -> analysis.RunVerdict:
     return analysis.check_run(analysis.load_run(path), **options)
 
 
+def test_only_an_ok_verdict_is_true(tmp_path: Path) -> None:
+    good, stale, empty = (checked(recorded(tmp_path / str(len(rows)), rows)) for rows in (GOOD, [*GOOD, LATE], []))
+    assert [each.judgement for each in (good, stale, empty)] == [*Judgement]
+    assert [bool(each) for each in (good, stale, empty)] == [bool(each) for each in Judgement] == [True, False, False]
+    assert [(bool(each.order), bool(each.keys[0])) for each in (good, stale)] == [(True, True), (False, False)]
+
+
 class TestInputOfTheCheckers:
     def test_every_column_that_the_history_reads_is_loaded(self) -> None:
         source = Path(history.__file__).read_text()

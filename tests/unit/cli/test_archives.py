@@ -78,8 +78,10 @@ def test_verify_names_the_damaged_object_and_the_latest_intact_point(
 ) -> None:
     path = write_archive(str(tmp_path), ended=False)
     assert "is intact" in run("verify", tmp_path).stderr
+    assert kv.admin.verify_archive("jobs", tmp_path)
     newest = path.survey().choose(None)
     harm(tmp_path / "jobs" / str(newest.segments[-1]))
+    assert not kv.admin.verify_archive("jobs", tmp_path)
     earlier = path.survey().best(without={str(newest.segments[-1])}).name
     result = run("verify", tmp_path)
     assert result.exit_code == 1

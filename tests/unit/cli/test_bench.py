@@ -183,6 +183,20 @@ def test_operations_that_cannot_be_replayed_are_counted_or_rejected(
     assert "1 of 2 operations are not replayed" in capsys.readouterr().err
 
 
+def test_a_replay_first_writes_the_keys_that_the_run_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = [("get", "old", None), ("get", "old", 200_000), ("get", "new", None), ("put", "new", 5), ("get", "new", 5)]
+    with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
+        for number, (op, key, size) in enumerate(rows):
+            row = {"op_id": f"{number}", "client": "c", "op": op, "key": key, "status": "ok", "value_size": size}
+            writer.record("ops", row | {"t_invoke": number})
+    store, sizes = Store(), list[int]()
+    monkeypatch.setattr(store, "submit_get", lambda key: store._done(sizes.append(len(store.get(key, "")))))
+    monkeypatch.setattr(Common, "store", lambda _: nullcontext(store))
+    result = CliRunner().invoke(cli, ["bench", "--replay", str(tmp_path / "run"), "--format", "json"])
+    assert [row["operation"] for row in json.loads(result.stdout)] == ["get", "put"]
+    assert (sizes, store) == ([1, 200_000, 200_000, 0, 5], {}), "the first get warms the client up"
+
+
 def test_a_replay_follows_the_scheduled_times(tmp_path: Path) -> None:
     """An open loop that fell behind shall not fall behind in the same way again."""
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
@@ -282,6 +296,10 @@ def test_bench_prints_its_results_after_an_outage_and_says_how_to_clean_up(monke
         ("bench --rate 10,20 --kill-leader 1", "takes one --rate"),
         ("bench --simulate --rate 10,20 --drop 0.1", "cannot sweep the rate"),
         ("bench --simulate --rate 10", "cannot measure throughput"),
+        *(
+            (f"bench --replay . {option}", f"{option.split()[0]} cannot be combined with --replay")
+            for option in ("--rate 5", "--seconds 5", "--workload put", "--outstanding 5", "--value-bytes 5")
+        ),
         ("bench --simulate --replay .", "cannot measure throughput"),
         ("bench --simulate --drop 0.1 --data-dir here", "--data-dir does not apply"),
         ("bench --simulate --drop 0.1 --name jobs", "--name does not apply"),

@@ -41,6 +41,16 @@ def test_the_actor_answers_under_the_old_name_of_subscribers(injector: FaultInje
     asyncio.run(play())
 
 
+def test_each_subscriber_of_a_node_draws_its_own_faults(injector: FaultInjector) -> None:
+    async def seeds(each: FaultInjector, nodes: list[Node]) -> list[str]:
+        reports = (Report(node=node, process=str(at), pid=1, node_id="n", version=0) for at, node in enumerate(nodes))
+        return [(await each.subscribe(report)).seed for report in reports]
+
+    first = asyncio.run(seeds(injector, ["worker", 0, "worker", 0]))
+    assert len({*first}) == 4
+    assert asyncio.run(seeds(FaultInjector("g", None, 0, "n"), [0, 0])) == first[1::2], "a seed is still repeatable"
+
+
 def test_a_rejected_fault_does_not_disturb_a_fault_added_concurrently(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

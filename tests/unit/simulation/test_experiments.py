@@ -109,7 +109,7 @@ class TestTheAftermathOfAFault:
         assert analysis.unavailability(deposed)["gap_ms"].item() == change["gap_ms"] > 600
         without, under = analysis.summary(deposed, "fault")["max_ms"]
         assert without < 30 < 600 < under
-        assert deposed.rpcs.query("method == 'request_vote'")["fault"].iloc[-1] == "isolate member 1"
+        assert deposed.rpcs.query("method == 'request_vote'")["fault"].iloc[-1] == "isolate follower"
         assert f"gap {change['gap_ms']:,.0f} ms" in "".join(labels_of(analysis.plot_rate(deposed)))
 
     def test_a_leader_that_was_killed_does_not_name_the_term_that_it_sees_after_its_restart(self) -> None:
@@ -136,7 +136,7 @@ class TestOutagesShow:
     def test_an_outage_of_less_than_a_second_is_slow(self, deposed: analysis.Run) -> None:
         tone, text = was_anything_slow(deposed)[0]
         assert tone == "open"
-        assert re.fullmatch(r"Yes. The store had an outage of \d+ ms at 6.\d s, after “isolate member 1”.", text)
+        assert re.fullmatch(r"Yes. The store had an outage of \d+ ms at 6.\d s, after “isolate follower”.", text)
 
     def test_a_distant_clients_waits_are_no_outages(self) -> None:
         with raft_actors.simulate() as sim:
@@ -158,7 +158,7 @@ class TestOutagesShow:
         table = analysis.compare(one, other)
         assert (table["verdict"].iloc[1], table["outage"].isna().tolist()) == ("outage", [True, False])
         named = table["outage"].iloc[1]
-        assert re.fullmatch(r"run other had an outage of [\d.]+ m?s at 5.\d s, after “kill member 0”", named)
+        assert re.fullmatch(r"run other had an outage of [\d.]+ m?s at 5.\d s, after “kill leader”", named)
         assert analysis.compare(other.ops, one.ops)["outage"].iloc[1].startswith("run one had an outage")
         assert analysis.compare(other, other)["verdict"].iloc[1] == "cannot tell"
         assert named in CliRunner().invoke(raft_analysis, ["compare", str(one.path), str(other.path)]).stdout

@@ -172,6 +172,12 @@ def test_pickling_is_the_clients_own_time(write: Callable[[kv.Client, object], o
     assert gaps_of_run(sim.run).outages == []
 
 
+def test_a_commit_is_true_only_if_its_conditions_held() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        assert [bool(store.commit(compare=kv.version_of("k") == 0, then={"k": 1})) for _ in range(2)] == [True, False]
+
+
 def test_the_report_says_that_a_wait_for_a_lock_is_several_rows() -> None:
     with simulate() as sim, sim.connect().lock("x"):
         pass

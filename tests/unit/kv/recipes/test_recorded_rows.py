@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import queue
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -151,3 +152,13 @@ def test_a_due_time_of_another_clock_is_rejected(stopped_clock: SimpleNamespace,
     stopped_clock.monotonic = lambda: now_s
     with pytest.raises(kv.ConfigError, match=r"from time\.monotonic"), kv.due_at(due_s):
         pass
+
+
+def test_the_row_of_an_awaited_put_begins_before_its_value_is_pickled(store: kv.Client, rows: list[Row]) -> None:
+    class SlowToPickle:
+        def __reduce__(self) -> tuple[Any, ...]:
+            time.sleep(0.05)
+            return dict, ()
+
+    asyncio.run(store.aio.put("k", SlowToPickle()))
+    assert rows[-1]["t_return"] - rows[-1]["t_invoke"] >= 50_000_000
