@@ -88,7 +88,7 @@ def _waiting_since(ops: pd.DataFrame) -> Any:
     if not {"queued_us", "batch_ahead", "attempts"} <= {*ops}:
         return invoked_ns
     # Only a rejected attempt or a batch ahead makes the time in the client's queue a wait for the store.
-    is_own = ops["batch_ahead"].isna().to_numpy() & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
+    is_own = (is_answered(ops) & ops["batch_ahead"].isna()).to_numpy() & (ops["attempts"].fillna(0) == 1).to_numpy(bool)
     return invoked_ns + 1000 * is_own * ops["queued_us"].to_numpy("int64", na_value=0)
 
 

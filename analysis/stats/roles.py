@@ -56,7 +56,7 @@ def leaderless_spans(run: Run) -> tuple[Any, Any]:
     """Returns the begins and the ends of the times in which `events` and `samples` show no living leader.
 
     Its election and each sample until it steps down are a leader's *signs of life*. It is missing from a sign to the
-    next if that is another election, if a round of samples in between lacks it, or after a long silence.
+    next if that is another election, if another member was sampled twice in between, or after a long silence.
     """
     sampled_ns, sampled = run.samples["t_sample"].to_numpy("int64"), run.samples["member"].to_numpy("int64")
     elected_ns, winners = new_leaders(run)
@@ -73,8 +73,9 @@ def leaderless_spans(run: Run) -> tuple[Any, Any]:
         signs.append(own_ns[(winners[latest] == member) & is_in_office])
     begins_ns = np.unique(np.concatenate(signs))
     ends_ns = np.append(begins_ns[1:], max(begins_ns[-1], end_of(run.ops).max()))
-    misses_round = sampled_ns.searchsorted(begins_ns + TOGETHER_NS) < sampled_ns.searchsorted(ends_ns - TOGETHER_NS)
-    is_missing = misses_round | np.isin(ends_ns, elected_ns) | (ends_ns - begins_ns > SILENT_NS)
+    is_missing = np.isin(ends_ns, elected_ns) | (ends_ns - begins_ns > SILENT_NS)
+    for times_ns in (sampled_ns[sampled == member] for member in np.unique(sampled)):
+        is_missing |= times_ns.searchsorted(ends_ns - TOGETHER_NS) - times_ns.searchsorted(begins_ns + TOGETHER_NS) > 1
     is_missing[-1] |= ends_ns[-1] - begins_ns[-1] > 2e9 * SAMPLE_INTERVAL_S  # no later sign proves that it lived
     return begins_ns[is_missing], ends_ns[is_missing]
 

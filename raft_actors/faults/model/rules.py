@@ -150,7 +150,7 @@ class Rule:
         for item in fields(self):
             value = getattr(self, item.name)
             if item.compare and value is not None and value is not False and value != "":
-                row[item.name] = value.value if isinstance(value, Part) else value
+                row[item.name] = value.value if isinstance(value, Part) else _without_roles(value)
         return row
 
     def _scope(self) -> object:
@@ -353,6 +353,12 @@ def picked(role: str, member: int) -> PickedMember:
     found = PickedMember(member)
     found.role = role
     return found
+
+
+def _without_roles(value: object) -> object:
+    if isinstance(value, tuple):
+        return tuple(map(_without_roles, value))
+    return int(value) if isinstance(value, PickedMember) else value
 
 
 def role_params(nodes: Iterable[Node]) -> dict[str, object]:

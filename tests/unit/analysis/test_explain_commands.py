@@ -35,7 +35,7 @@ def printed(*arguments: object) -> str:
 def test_explain_prints_the_breakdown_and_the_slowest_operations(run: Path) -> None:
     breakdown, slowest = printed("explain", run).split("The slowest operations")
     assert "cause: disk\n    disk 60 ms" in breakdown
-    assert CAUSES["disk"] in slowest.strip().splitlines()[1]
+    assert (slowest.strip().splitlines()[1].endswith(" disk"), slowest.count(CAUSES["disk"])) == (True, 1)
     assert '"cause": "disk"' in printed("explain", run, "--format=json")
     assert "no columns ['colour']" in printed("explain", run, "--by=colour")
 

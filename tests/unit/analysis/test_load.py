@@ -175,7 +175,7 @@ class TestOnlySomeColumns:
         path = write(tmp_path / "run", {name: ROWS[name] for name in ("ops", "events", "faults")})
         assert not parquet or close_run(path)
         some, whole = load_run(path, ops=["key"]), load_run(path)
-        always = ["t_intended", "t_invoke", "t_return", "latency_ms", "server", "term", "consistency", "time"]
+        always = ["t_intended", "t_invoke", "t_return", "latency_ms", "server", "term", "error", "consistency", "time"]
         assert list(some.ops.columns) == ["client", "op", "key", "status", *always, "fault"]
         assert some.ops.astype({"client": str}).equals(whole.ops[some.ops.columns].astype({"client": str}))
         assert some.meta == whole.meta
