@@ -88,8 +88,8 @@ def blocking(
     bare = unchecked(call)
 
     def request(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
-        build = call if options else bare
-        result: T = self._calls.wait(*(_timed(build) if self._calls.is_recorded else build)(self, *args, **options))
+        calls, build = self._calls, call if options else bare
+        result: T = calls.wait(*(_timed(build) if calls.is_recorded else build)(self, *args, **options))  # type: ignore[misc]
         return result
 
     def logic(self: Any, /, *args: P.args, **options: P.kwargs) -> T:

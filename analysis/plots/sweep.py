@@ -220,7 +220,7 @@ def _steps_across(run: _SummarisedRun, swept: set[str]) -> dict[str, str]:
         faults = {fault.name for fault in run.sets.by_name.get(name, ())}
         others = (" + ".join(sorted(faults - swept)) or NO_FAULT) if faults & swept else name
         by_others[others].append(name)
-    steps = {}
+    steps: dict[str, str] = {}
     for others, names in by_others.items():
         with_swept = [name for name in names if name != others] or names
         steps |= {others: with_swept[0]} if len(with_swept) == 1 else {name: name for name in names}

@@ -85,11 +85,15 @@ def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
 def _waiting_since(ops: pd.DataFrame) -> Any:
     """Returns when each operation began to wait for the store. A value that is slow to pickle is no outage."""
     invoked_ns = ops["t_invoke"].to_numpy("int64")
-    if not {"queued_us", "batch_ahead", "attempts"} <= {*ops}:
+    if not {"queued_us", "batch", "batch_ahead", "attempts"} <= {*ops}:
         return invoked_ns
-    # Only a rejected attempt or a batch ahead makes the time in the client's queue a wait for the store.
-    is_own = (is_answered(ops) & ops["batch_ahead"].isna()).to_numpy() & (ops["attempts"].fillna(0) == 1).to_numpy(bool)
-    return invoked_ns + 1000 * is_own * ops["queued_us"].to_numpy("int64", na_value=0)
+    # The time in the client's queue is a wait for the store only after a rejection, or once the batch ahead exists.
+    is_first_try = is_answered(ops).to_numpy() & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
+    since_ns = invoked_ns + 1000 * is_first_try * ops["queued_us"].to_numpy("int64", na_value=0)
+    if (is_behind := ops["batch_ahead"].notna().to_numpy()).any():
+        ahead_ns = ops["t_invoke"].groupby(ops["batch"]).min().reindex(ops["batch_ahead"][is_behind], fill_value=0)
+        since_ns[is_behind] = np.clip(ahead_ns.to_numpy("int64"), invoked_ns[is_behind], since_ns[is_behind])
+    return since_ns
 
 
 class Gaps:

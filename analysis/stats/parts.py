@@ -326,11 +326,11 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
     usual_ms = of_kind.transform("median").where(is_common, of_client.transform("median"))
     slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
     due_ns, invoked_ns, returned_ns = (_floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
-    for rows in of_client.indices.values():
+    for rows in map(np.asarray, of_client.indices.values()):
         if not slow_ms[rows].any():
             continue
         # These positions in `by_return` count the calls that had ended at each due time, and at each invocation.
-        by_return = np.take(rows, np.argsort(returned_ns[rows]))
+        by_return = rows[np.argsort(returned_ns[rows])]
         at_due, at_invocation = (returned_ns[by_return].searchsorted(ns[rows], "right") for ns in (due_ns, invoked_ns))
         when_on_time = np.maximum.accumulate(np.where(at_due < at_invocation, 0, at_invocation))
         blamed = np.unique(causes[rows][slow_ms[rows] > 0])
