@@ -89,7 +89,9 @@ def blocking(
 
     def request(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         calls, build = self._calls, call if options else bare
-        result: T = calls.wait(*(_timed(build) if calls.is_recorded else build)(self, *args, **options))  # type: ignore[misc]
+        if calls.is_recorded is True:
+            build = _timed(build)
+        result: T = calls.wait(*build(self, *args, **options))  # type: ignore[misc]
         return result
 
     def logic(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
@@ -134,7 +136,9 @@ def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[An
 
     async def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> T:
         calls, build = self._calls, call if options else bare
-        request, timeout_s = (_timed(build) if calls.is_recorded else build)(self, *args, **options)
+        if calls.is_recorded is True:
+            build = _timed(build)
+        request, timeout_s = build(self, *args, **options)
         # Only a read of many keys has `found`.
         waiting = calls.perform(request, timeout_s) if request.found is None else calls.perform_many(request, timeout_s)
         del request, args, options  # only the command's bytes have to wait for the answer
@@ -152,7 +156,9 @@ def submitted(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 
     def twin(self: Any, /, *args: P.args, **options: P.kwargs) -> Future[T]:
         calls, build = self._calls, call if options else bare
-        future: Future[T] = calls.submit(*(_timed(build) if calls.is_recorded else build)(self, *args, **options))
+        if calls.is_recorded is True:
+            build = _timed(build)
+        future: Future[T] = calls.submit(*build(self, *args, **options))
         return future
 
     _describe(twin, call, "Future[{}]")

@@ -87,12 +87,16 @@ def _waiting_since(ops: pd.DataFrame) -> Any:
     invoked_ns = ops["t_invoke"].to_numpy("int64")
     if not {"queued_us", "batch", "batch_ahead", "attempts"} <= {*ops}:
         return invoked_ns
-    # The time in the client's queue is a wait for the store only after a rejection, or once the batch ahead exists.
-    is_first_try = is_answered(ops).to_numpy() & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
+    # The client's queue is a wait for the store only after a rejection, or behind a batch that is under way.
+    has_answer = is_answered(ops).to_numpy()
+    is_first_try = has_answer & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
     since_ns = invoked_ns + 1000 * is_first_try * ops["queued_us"].to_numpy("int64", na_value=0)
     if (is_behind := ops["batch_ahead"].notna().to_numpy()).any():
-        ahead_ns = ops["t_invoke"].groupby(ops["batch"]).min().reindex(ops["batch_ahead"][is_behind], fill_value=0)
-        since_ns[is_behind] = np.clip(ahead_ns.to_numpy("int64"), invoked_ns[is_behind], since_ns[is_behind])
+        times = pd.DataFrame({"begin": invoked_ns, "end": np.where(has_answer, end_of(ops), NEVER)}, ops.index)
+        batches = times.groupby(ops["batch"]).agg({"begin": "min", "end": "max"})
+        begin_ns, end_ns = batches.reindex(ops["batch_ahead"][is_behind], fill_value=0).to_numpy("int64").T
+        own_ns, sent_ns = invoked_ns[is_behind], since_ns[is_behind]
+        since_ns[is_behind] = np.where(end_ns > own_ns, np.clip(begin_ns, own_ns, sent_ns), sent_ns)
     return since_ns
 
 
