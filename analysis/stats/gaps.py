@@ -82,13 +82,31 @@ def run_end(ops: pd.DataFrame, events: pd.DataFrame, t_end: int | None) -> int:
     return max(known if t_end is None else [*known, t_end], default=0)
 
 
+def _waiting_since(ops: pd.DataFrame) -> Any:
+    """Returns when each operation began to wait for the store. A value that is slow to pickle is no outage."""
+    invoked_ns = ops["t_invoke"].to_numpy("int64")
+    if not {"queued_us", "batch", "batch_ahead", "attempts"} <= {*ops}:
+        return invoked_ns
+    # The client's queue is a wait for the store only after a rejection, or behind a batch that is under way.
+    has_answer = is_answered(ops).to_numpy()
+    is_first_try = has_answer & (ops["attempts"].to_numpy("int64", na_value=0) == 1)
+    since_ns = invoked_ns + 1000 * is_first_try * ops["queued_us"].to_numpy("int64", na_value=0)
+    if (is_behind := ops["batch_ahead"].notna().to_numpy()).any():
+        times = pd.DataFrame({"begin": invoked_ns, "end": np.where(has_answer, end_of(ops), NEVER)}, ops.index)
+        batches = times.groupby(ops["batch"]).agg({"begin": "min", "end": "max"})
+        begin_ns, end_ns = batches.reindex(ops["batch_ahead"][is_behind], fill_value=0).to_numpy("int64").T
+        own_ns, sent_ns = invoked_ns[is_behind], since_ns[is_behind]
+        since_ns[is_behind] = np.where(end_ns > own_ns, np.clip(begin_ns, own_ns, sent_ns), sent_ns)
+    return since_ns
+
+
 class Gaps:
     """All gaps of a run, of writes and of reads."""
 
     def __init__(self, ops: pd.DataFrame, writes: Collection[str], t_end: int, clock_bound_ns: int) -> None:
         is_write = rows_with(ops, "op", *writes)
         is_read = ~is_write & ~rows_with(ops, "consistency", "stale")
-        invoked, returned = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(NEVER).to_numpy("int64")
+        invoked, returned = _waiting_since(ops), ops["t_return"].fillna(NEVER).to_numpy("int64")
         has_answer = is_answered(ops).to_numpy() & (returned != NEVER)
         self._writes, self._reads = (
             _GapsOfKind(invoked[rows], returned[rows], has_answer[rows], t_end) for rows in (is_write, is_read)

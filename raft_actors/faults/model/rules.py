@@ -150,7 +150,7 @@ class Rule:
         for item in fields(self):
             value = getattr(self, item.name)
             if item.compare and value is not None and value is not False and value != "":
-                row[item.name] = value.value if isinstance(value, Part) else value
+                row[item.name] = value.value if isinstance(value, Part) else _without_roles(value)
         return row
 
     def _scope(self) -> object:
@@ -341,6 +341,30 @@ def nodes_of(rule: Rule) -> list[Node]:
     if isinstance(rule, RoundTrips):
         named += [node for src, dst, _ in rule.calls for node in (src, dst)]
     return named
+
+
+class PickedMember(int):
+    """The number of the member that a role meant. It remembers the role, so that the fault's row can name it."""
+
+    role: str
+
+
+def picked(role: str, member: int) -> PickedMember:
+    found = PickedMember(member)
+    found.role = role
+    return found
+
+
+def _without_roles(value: object) -> object:
+    if isinstance(value, tuple):
+        return tuple(map(_without_roles, value))
+    return int(value) if isinstance(value, PickedMember) else value
+
+
+def role_params(nodes: Iterable[Node]) -> dict[str, object]:
+    """Returns the entry of a fault's `params` for the roles among its nodes, such as `{"roles": {"leader": 2}}`."""
+    roles = {node.role: int(node) for node in nodes if isinstance(node, PickedMember)}
+    return {"roles": roles} if roles else {}
 
 
 def with_members(rule: Rule, members: Mapping[Node, int]) -> Rule:
