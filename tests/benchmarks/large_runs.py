@@ -61,6 +61,7 @@ CHECK_TARGETS: Final = {
 SMALL: Final = "small, simulated"
 LINES: Final = "large, as JSON lines"
 CLOSED: Final = "large, closed"
+LONE_PUTS: Final = "simulated lone puts, closed"
 TARGETS: Final = {
     (SMALL, "summary, ms"): (4, 8),
     (CLOSED, "summary of a third, ms"): (1.8, 4),
@@ -70,8 +71,9 @@ TARGETS: Final = {
     (SMALL, "report, s"): (1.1, 1.5),
     (LINES, "load_run, s"): (1, 1.5),
     (LINES, "peak after load_run, MB"): (0.9, 1),
+    (LONE_PUTS, "bytes for each put"): (2, 2),
 }
-"""The same against commit 5db730929, the last one whose loader did not use Arrow."""
+"""The same against commit 5db730929, the last one whose loader did not use Arrow. The last is against release 2.4."""
 
 
 def run_analysis(
@@ -90,6 +92,8 @@ def run_analysis(
         for name, kind in product(trees, (LINES, CLOSED)):
             shutil.copytree(written, Path(folder, name, kind))
         in_all_trees("close", CLOSED)
+        for name, measured in in_all_trees("size", LONE_PUTS).items():
+            figures[LONE_PUTS, "bytes for each put"][name].append(measured["bytes"])
         for turn, (task, kind) in product(range(turns), [("small", SMALL), ("load", LINES), ("load", CLOSED)]):
             say(f"turn {turn + 1} of {turns}: {kind}")
             for name, measured in in_all_trees(task, kind).items():
@@ -251,6 +255,16 @@ def measure_small(report: Path) -> dict[str, float]:
     }
 
 
+def measure_size(path: Path, count: int = 3_000) -> dict[str, float]:
+    """The bytes of a closed run for each put of a lone caller, with the put's rows in all frames."""
+    with raft_actors.simulate(members=3, seed=1, record_dir=str(path)) as sim:
+        store = sim.connect()
+        for number in range(count):
+            store.put(f"key{number % KEYS}", number)
+    analysis.close_run(sim.run.path)
+    return {"bytes": sum(file.stat().st_size for file in path.rglob("*.parquet")) / count}
+
+
 def _summary_ms(run: analysis.Run, repeats: int) -> float:
     return 1000 * median(_cpu_s(partial(analysis.summary, run, by="fault")) for _ in range(repeats))
 
@@ -278,5 +292,6 @@ if __name__ == "__main__":
         "report": partial(measure, with_report=True),
         "load": measure_load,
         "small": measure_small,
+        "size": measure_size,
     }
     print(json.dumps(tasks[task](Path(run_path)) or {}))

@@ -148,6 +148,13 @@ class TestARunRoundTrips:
             pd.testing.assert_frame_equal(frame, frames_of(before)[name])
         assert close_run(tmp_path / "run") is True
 
+    def test_parquet_is_compressed_and_has_no_encoding_that_fastparquet_misreads(self, tmp_path: Path) -> None:
+        close_run(write(tmp_path))
+        group = pq.read_metadata(tmp_path / "ops.parquet").row_group(0)
+        for column in map(group.column, range(group.num_columns)):
+            assert column.compression == "ZSTD"
+            assert set(column.encodings) <= {"PLAIN", "RLE", "RLE_DICTIONARY"}
+
     def test_a_run_without_rows_has_empty_frames_of_the_right_types(self, tmp_path: Path) -> None:
         run = load_run(write(tmp_path / "run", {}))
         assert_dtypes(run)
