@@ -10,7 +10,7 @@ call 2 has `base=1` and the position 9, and adds no topic, because the server st
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from enum import IntEnum
 from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
@@ -87,6 +87,20 @@ class Topics:
     def concern(self, key: bytes) -> bool:
         """Whether any topic matches the key."""
         return any(self.matching(key))
+
+    def overlap(self, topics: set[bytes]) -> bool:
+        """Whether any of these topics is in this set."""
+        return not self._topics.isdisjoint(topics)
+
+    @property
+    def prefix_lengths(self) -> Iterable[int]:
+        return self._prefix_counts.keys()
+
+
+def topics_of_keys(keys: Collection[bytes], prefix_lengths: Collection[int]) -> set[bytes]:
+    """Returns the topics that changes of these keys concern: the keys, and their prefixes of these lengths."""
+    prefixes = {_PREFIX + key[:length] for key in keys if key[:1] != WAIT_QUEUE for length in prefix_lengths}
+    return prefixes.union([_ONE_KEY + key for key in keys])
 
 
 class WatchCall(NamedTuple):

@@ -11,8 +11,8 @@ Suppose that a server has applied the writes up to number 100, and keeps the cha
 - A watcher at 120 may have come from a server that is further ahead. So this server first confirms that it is up to
   date, by catching up to a read index. If 120 is still too high, it is from another generation: `Gone` again.
 
-A call that has waited for `HOLD_MS` is answered with "no changes", but also only after a confirmation, so that a
-partitioned server is not mistaken for an idle store.
+A call that has waited for `HOLD_MS` is answered with "no changes", but only if this server has confirmed within the
+last second that it is up to date, so that a partitioned server is not mistaken for an idle store.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
@@ -37,6 +38,7 @@ from raft_actors.kv.protocol.watch import (
     WatchRejection,
     decode_call,
     encode_answer,
+    topics_of_keys,
 )
 from raft_actors.kv.server.key_records import Record, read_numbers, to_rope
 
@@ -48,6 +50,9 @@ CHANGE_BYTES: Final = 300
 """Memory of a change beyond the bytes of its key and value."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 """Size limit of an answer, not counting its last change. The remaining changes come with the next answer."""
+CONFIRMED_MS: Final = HOLD_MS // 2
+"""For how long one confirmation serves all calls that end without a change. It is shorter than `HOLD_MS`, so the
+confirmation began after each of those calls had arrived."""
 TOPICS_KEPT_MS: Final = 5 * HOLD_MS
 """Milliseconds after its last call for which a server remembers the topics of a process."""
 
@@ -169,11 +174,15 @@ class Watchers:
         self._confirm = confirm
         self._calls_max = calls_max
         self._waiting: dict[bytes, _Waiting] = {}
-        """The waiting call of each process."""
+        """The waiting call of each process, oldest first."""
         self._remembered: OrderedDict[bytes, _Remembered] = OrderedDict()
         """The topics of each process, oldest first."""
         self._confirming_count = 0
         """How many calls wait for `confirm`. They are not in `_waiting`, but count towards `calls_max`."""
+        self._prefix_lengths: set[int] | None = None
+        """Includes the lengths of all prefixes that calls wait for. None: a new call waits, so compute it again."""
+        self._confirmed_until_ms = 0
+        """Until this time, a call that ends without a change needs no confirmation of its own."""
         self._checked_until = 0
         """The write number up to which the changes were compared with the waiting calls' topics, and matched none."""
 
@@ -201,10 +210,11 @@ class Watchers:
         # Confirm first if the call wants every acknowledged write (`is_fresh`), has no position yet, or is ahead of
         # this server. Any other call waits if nothing has changed for it, and otherwise gets its changes or `Gone` now.
         if call.is_fresh or not call.positions or max(call.positions) > state.write_count:
-            self._answer_confirmed(waiting)
+            self._answer_confirmed(waiting, now_ms)
         elif isinstance(answer := _answer(waiting, state), News) and not answer.changes:
             self._checked_until = state.write_count
             self._waiting[call.process] = waiting
+            self._prefix_lengths = None
         else:
             reply(encode_answer(answer))
 
@@ -239,31 +249,37 @@ class Watchers:
         if not self._waiting or (state := self._state()).write_count == self._checked_until:
             return
         checked_until, self._checked_until = self._checked_until, state.write_count
-        keys = state.changes.keys_after(checked_until)
-        for process, waiting in list(self._waiting.items()):
-            # If the log no longer has all changes since the last check, `keys` is incomplete: answer every call.
-            if not state.knows(checked_until) or any(map(waiting.topics.concern, keys)):
-                del self._waiting[process]
-                waiting.reply(encode_answer(_answer(waiting, state, checked_until)))
+        if self._prefix_lengths is None:
+            self._prefix_lengths = {length for each in self._waiting.values() for length in each.topics.prefix_lengths}
+        changed = topics_of_keys(state.changes.keys_after(checked_until), self._prefix_lengths)
+        # If the log no longer has all changes since the last check, `changed` is incomplete: answer every call.
+        is_incomplete = not state.knows(checked_until)
+        due = [process for process, each in self._waiting.items() if is_incomplete or each.topics.overlap(changed)]
+        for waiting in [self._waiting.pop(process) for process in due]:
+            waiting.reply(encode_answer(_answer(waiting, state, checked_until)))
 
     def expire(self, now_ms: int) -> None:
-        """Answers the calls that have waited for `HOLD_MS`, once a read index confirms that this server is current."""
-        for process, waiting in list(self._waiting.items()):
-            if waiting.until_ms <= now_ms:
-                del self._waiting[process]
-                self._answer_confirmed(waiting, self._checked_until)
+        """Answers the calls that have waited for `HOLD_MS`, given a recent confirmation of this server's state."""
+        for process, waiting in list(takewhile(lambda item: item[1].until_ms <= now_ms, self._waiting.items())):
+            del self._waiting[process]
+            # The numbers differ while a snapshot replaces the state.
+            if now_ms < self._confirmed_until_ms and self._state().write_count == self._checked_until:
+                waiting.reply(encode_answer(News(self._checked_until, [], has_more=False)))
+            else:
+                self._answer_confirmed(waiting, now_ms, self._checked_until)
 
     def end_all(self, answer: WatchAnswer) -> None:
         """Gives all waiting calls this answer."""
         while self._waiting:
             self._waiting.popitem()[1].reply(encode_answer(answer))
 
-    def _answer_confirmed(self, waiting: _Waiting, checked_until: int | None = None) -> None:
+    def _answer_confirmed(self, waiting: _Waiting, now_ms: int, checked_until: int | None = None) -> None:
         self._confirming_count += 1
-        self._confirm(partial(self._confirmed, waiting, checked_until))
+        self._confirm(partial(self._confirmed, waiting, now_ms, checked_until))
 
-    def _confirmed(self, waiting: _Waiting, checked_until: int | None, has_caught_up: bool) -> None:
+    def _confirmed(self, waiting: _Waiting, asked_ms: int, checked_until: int | None, has_caught_up: bool) -> None:
         self._confirming_count -= 1
+        self._confirmed_until_ms = asked_ms + CONFIRMED_MS if has_caught_up else 0
         waiting.reply(
             encode_answer(_answer(waiting, self._state(), checked_until) if has_caught_up else WatchRejection.BUSY)
         )

@@ -86,8 +86,12 @@ class StoreServer(Server):
             hold_timer.cancel()
             reply(news)
 
+        def expire() -> None:
+            # A timer may fire a moment early, or after a long pause, in which the last confirmation has become old.
+            self._watchers.expire(max(now_ms + HOLD_MS, self._ports.now_ms()))
+
         now_ms = self._ports.now_ms()
-        hold_timer = self._ports.call_later(HOLD_MS / 1000, self._watchers.expire, now_ms + HOLD_MS)
+        hold_timer = self._ports.call_later(HOLD_MS / 1000, expire)
         self._watchers.watch(data, now_ms, answer)
 
     def _watched(self) -> Watched:

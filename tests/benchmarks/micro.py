@@ -17,17 +17,20 @@ from typing import Any, Final
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.requests import Requests
+from raft_actors.kv.protocol.watch import WatchCall, encode_call, topic_of
+from raft_actors.kv.server.change_log import Watchers
 from raft_actors.kv.server.machine import KVMachine
 
 COUNT: Final = 1_000
 """Operations in one round; the commands of a batch."""
 ROUNDS: Final = 15
 TURNS: Final = 9
+WATCHERS: Final = 100
 VALUE: Final = "x" * 100
 
 
 def measure() -> dict[str, float]:
-    """Microseconds of CPU by step. Runs with the packages of any commit that has these three classes."""
+    """Microseconds of CPU by step. Runs with the packages of any commit that has the imported names."""
     requests = Requests(group="default", allow_pickle=True, limits=Limits())
     machine = KVMachine(Limits())
     keys = [f"user:{number:06d}" for number in range(COUNT)]
@@ -45,7 +48,26 @@ def measure() -> dict[str, float]:
         "get: answer it": lambda: [machine.query(get.data) for get in gets],
         "get: read its result": lambda: [get.decode(result) for get, result in zip(gets, found, strict=True)],
     }
-    return {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
+    costs_us = {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
+    for name, batch_count in (("alone", 1), ("in a batch of 100", 100)):
+        costs_us[f"put: match it with {WATCHERS} idle watchers, {name}"] = _matching_us(commands, batch_count)
+    return costs_us
+
+
+def _matching_us(commands: Sequence[bytes], batch_count: int) -> float:
+    """Each watcher is a process that waits for a prefix of its own, which no command writes."""
+    machine = KVMachine(Limits())
+    watchers = Watchers(machine.watched, lambda done: done(True), WATCHERS)
+    for number in range(WATCHERS):
+        topic = topic_of(b"quiet/%d/" % number, is_one_key=False)
+        call = WatchCall(number.to_bytes(16), 1, 0, False, (machine.write_count,), (topic,), ())
+        watchers.watch(encode_call(call), 0, lambda answer: None)
+    cost_us = 0.0
+    for start in range(0, COUNT, batch_count):
+        _apply(machine, commands[start : start + batch_count])
+        cost_us += _cost_us(watchers.applied)
+    assert len(watchers) == WATCHERS
+    return cost_us
 
 
 def _apply(machine: Any, commands: Sequence[bytes]) -> list[bytes]:

@@ -258,6 +258,22 @@ class TestRecipes:
             limiter.take()
         assert 100 / (sim.now_s - began_s) == pytest.approx(rate, rel=0.05)
 
+    @pytest.mark.long
+    def test_idle_watchers_leave_an_isolated_leader_and_miss_no_change(self, sim: Simulation[kv.Client]) -> None:
+        async def first_change(delay_s: float) -> object:
+            await asyncio.sleep(delay_s)
+            async with stores.pop().aio.watch(silence_s=6) as changes:
+                return (await anext(changes)).value
+
+        writer, *stores = (sim.connect() for _ in range(13))
+        watching = [sim.spawn(first_change(number / 6)) for number in range(12)]
+        sim.sleep(5)
+        sim.faults.isolate("leader")
+        began_s = sim.now_s
+        writer.put("a", 1, timeout_s=10)
+        assert sim.gather(*watching) == [1] * 12
+        assert sim.now_s - began_s < 6
+
     def test_watches_see_a_change(self, sim: Simulation[kv.Client]) -> None:
         async def first_change() -> Any:
             async with sim.connect().aio.watch() as changes:

@@ -885,6 +885,68 @@ class TestAServersLimitOnWatchCalls:
         assert len(confirmations) == 3
 
 
+class TestIdleCalls:
+    """Three calls for a quiet prefix arrive at 0, 900 and 1,000 ms. The first has just asked for a confirmation."""
+
+    @pytest.fixture(autouse=True)
+    def _waiting_calls(self) -> None:
+        self.machine = KVMachine(Limits())
+        self.answers: list[watch_messages.WatchAnswer] = []
+        self.confirmations: list[Any] = []
+        self.watchers = change_log.Watchers(lambda: self.machine.watched(), self.confirmations.append, 10)  # noqa: PLW0108
+        self.put("other")
+        for number, now_ms in enumerate((0, 900, 1_000)):
+            self.watch(number, now_ms)
+        self.watchers.expire(2_000)
+
+    def put(self, key: str) -> None:
+        self.machine.apply(1, encode_put(key, encode(0, value_bytes_max=100), limits=Limits()))
+        self.watchers.applied()
+
+    def watch(self, number: int, now_ms: int, topic: bytes = b"*quiet/", *, is_fresh: bool = False) -> None:
+        call = watch_messages.WatchCall(bytes([number] * 16), 1, 0, is_fresh, (1,), (topic,), ())
+        data = watch_messages.encode_call(call)
+        self.watchers.watch(data, now_ms, lambda answer: self.answers.append(watch_messages.decode_answer(answer)))
+
+    def test_one_confirmation_serves_a_second_from_when_it_was_asked_for(self) -> None:
+        self.confirmations.pop()(True)
+        self.put("other")
+        self.watchers.expire(2_900)
+        assert (self.answers[1:], self.confirmations) == ([watch_messages.News(2, [], has_more=False)], [])
+        self.watchers.expire(3_000)
+        assert (len(self.answers), len(self.confirmations)) == (2, 1)
+
+    def test_a_fresh_call_confirms_anew_and_its_failure_ends_the_earlier_confirmation(self) -> None:
+        self.confirmations.pop()(True)
+        self.watch(3, 2_001, is_fresh=True)
+        self.confirmations.pop()(False)
+        self.watchers.expire(2_900)
+        assert (self.answers[1:], len(self.confirmations)) == ([watch_messages.WatchRejection.BUSY], 1)
+
+    def test_a_server_whose_state_is_being_replaced_confirms_anew(self) -> None:
+        self.confirmations.pop()(True)
+        self.machine = KVMachine(Limits())
+        self.watchers.expire(2_900)
+        assert (len(self.answers), len(self.confirmations)) == (1, 1)
+
+    def test_a_later_call_with_a_prefix_of_another_length_gets_its_change(self) -> None:
+        self.put("other")
+        self.watch(3, 2_001, b"*b/")
+        self.put("b/1")
+        assert len(self.answers) == 1
+
+    def test_the_topics_of_keys_overlap_exactly_those_that_the_keys_concern(self) -> None:
+        rng = random.Random(0)
+        names = [b"", b"a", b"ab", b"abc", b"b", watch_messages.WAIT_QUEUE + b"a", watch_messages.reservation_news(1)]
+        for _ in range(300):
+            watched = [watch_messages.Topics() for _ in range(3)]
+            for topics in watched * 2:
+                topics.add(watch_messages.topic_of(rng.choice(names), is_one_key=rng.random() < 0.5))
+            keys = rng.sample(names[1:], rng.randrange(3))
+            changed = watch_messages.topics_of_keys(keys, {n for each in watched for n in each.prefix_lengths})
+            assert [each.overlap(changed) for each in watched] == [any(map(each.concern, keys)) for each in watched]
+
+
 class TestHistory:
     """The change history that a server keeps for watches."""
 
