@@ -314,7 +314,7 @@ class HeadUnreachable(ServiceUnavailable):
 
 class Overloaded(ServiceUnavailable):
     """Too many operations are already waiting, a write has waited too long for earlier writes of its key, or the
-    members' results differ and no majority agrees.
+    members' results differ and no majority agrees. A call in a long queue may fail before its timeout.
 
     What to do: Send fewer operations at a time. If the message says "not deterministic", follow its advice instead.
     """

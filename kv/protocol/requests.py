@@ -114,6 +114,7 @@ class StoreRequest(Request[T]):
     """The keys that a commit writes or deletes, in the order of its result."""
     is_urgent: bool = False
     is_exempt: bool = False
+    is_sheddable: bool = True
     count: int = 1
     found: Callable[[bytes], dict[str, Encoded]] | None = None
     """Extracts the encoded values of a multi-key read, by key, so that they can be decoded one at a time."""
@@ -608,6 +609,7 @@ class Requests:
         data = queue_commands.encode_claim(claim, limits=self.limits)
         count = max(claim.most, acked_count)
         request = StoreRequest("claim", data, queue_commands.decode_granted, is_exempt=True, count=count)
+        request.is_sheddable = not claim.ack
         return request.about(claim.name, partial(rows.grant_columns, "empty"))
 
     def await_capacity(self, asked: AwaitCapacity) -> StoreRequest[Granted | None]:
@@ -618,6 +620,7 @@ class Requests:
     def acknowledge(self, lease_id: int, count: int, name: str | bytes | None) -> StoreRequest[int]:
         data = lease_commands.encode_for_lease(Opcode.ACKNOWLEDGE, lease_id)
         request = StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
+        request.is_sheddable = False  # the work is done, and would be done again
         return request.about(name, partial(rows.always, "released"))
 
     def release(self, lease_id: int, release: Release, count: int, name: bytes) -> StoreRequest[bool]:

@@ -243,6 +243,17 @@ def too_many(waiting: str) -> Overloaded:
     )
 
 
+def shed(operation: Operation, now_ms: int) -> Overloaded:
+    """The error for an operation that the client fails before its deadline, to make way for younger ones."""
+    waited_s = (operation.timeout_ms - (operation.deadline_ms - now_ms)) / 1000
+    return Overloaded(
+        f"this process begins more operations than the store can answer in time. This one has waited for {waited_s:g} "
+        f"s of its {operation.timeout_ms / 1000:g} s, and was dropped in favour of younger ones, so nothing happened: "
+        "send fewer or smaller operations at a time",
+        outcome="not_done",
+    )
+
+
 def withdrawn() -> OperationError:
     """The error for a cancelled operation. Its caller no longer waits, so the error appears only in records."""
     return OperationError("the operation was cancelled before it was sent, so nothing happened", outcome="not_done")

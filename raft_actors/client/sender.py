@@ -358,9 +358,8 @@ class GroupClient:
         kind, data, timeout_ms = request.kind, request.data, int(timeout_s * 1000.0) or 1
         deadline_ms = self.runtime.now_ms() + timeout_ms
         count, is_exempt, keys, is_prefix = request.count, request.is_exempt, request.keys, request.is_prefix
-        return Operation(
-            kind, data, timeout_ms, deadline_ms, waiter, observe, count, is_exempt, keys, is_prefix, request.generation
-        )
+        needs = count, is_exempt, keys, is_prefix, request.generation, request.is_sheddable
+        return Operation(kind, data, timeout_ms, deadline_ms, waiter, observe, *needs)
 
     def _enqueue(self, operation: Operation) -> None:
         """Begin the operation. Its waiter gets the outcome from the sender thread, or a rejection from this thread."""

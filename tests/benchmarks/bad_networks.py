@@ -59,6 +59,9 @@ ROWS: Final = (
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
     Row("the same: lookups of the leader", "collapse-3", "lookups", 1),
+    Row("large puts and slow disks, 60 callers: answers over those of 12", "long-queue", "callers share", 0.75, 0.95),
+    Row("the same for 20 new puts a second", "long-queue", "steady share", 0.7, 0.95),
+    Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls", 4, 7),
     Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
     Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
@@ -117,6 +120,8 @@ def target_rows(results: Results) -> list[dict[str, str]]:
 def _compared(row: Row, base: float, here: float) -> dict[str, str]:
     if row.figure.endswith("failed"):
         return {"times better": "-", "reached": "MISSED" if here else "aim"}
+    if row.figure.endswith("share"):  # a ratio already, and the base's may be 0
+        return {"times better": "-", "reached": reached(here, row.must, row.aim)}
     larger, smaller = (here, base) if row.figure.endswith("rate") else (base, here)
     if not smaller:
         return {"times better": "-", "reached": "-"}

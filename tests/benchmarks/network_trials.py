@@ -30,6 +30,8 @@ STEP_MS: Final = (0.1, 0.3)
 BUSY_CLIENTS: Final = 64
 FAILOVERS: Final = 25
 BUSY_KEY_WRITES: Final = 2_000
+LARGE_VALUE: Final = bytes(500_000)
+APPENDS: Final = ("append_entries", "request")
 
 Figures = dict[str, float]
 
@@ -40,6 +42,8 @@ class Load:
     def __init__(self, now_s: Callable[[], float], seed: int) -> None:
         self._now_s = now_s
         self._rng = Random(seed)
+        self.value: str | bytes = VALUE
+        self.key_count = 1000
         self.took_ms: list[float] = []
         self.succeeded_at_s: list[float] = []
 
@@ -55,8 +59,8 @@ class Load:
         self.took_ms.append(1000 * (self._now_s() - began_s))
 
     def _call(self, store: Any, ops: Sequence[str]) -> Any:
-        key = str(self._rng.randrange(1000))
-        return store.get(key) if self._rng.choice(ops) == "get" else store.put(key, VALUE)
+        key = str(self._rng.randrange(self.key_count))
+        return store.get(key) if self._rng.choice(ops) == "get" else store.put(key, self.value)
 
     async def one(self, store: kv.Client, ops: Sequence[str]) -> None:
         with self._timed():
@@ -246,6 +250,41 @@ def overload(members: int, call_ms: float, share: float, seed: int) -> Figures:
         return rates | {"lookups": calls.count("query")}
 
 
+def long_queue(seed: int, seconds: float = 30) -> Figures:
+    """One process makes puts of 500 kB, and a sync takes 250 to 350 ms, so the store answers about 8 a second. The
+    figures are the answers to 60 callers, and to 20 new puts a second, as shares of the answers to 12 callers."""
+
+    def rate(work: Callable[[Load, kv.Client], list[Any]]) -> float:
+        with simulated(seed, disk_ms=(250, 350)) as trial:
+            load, began_s = trial.new_load(), trial.sim.now_s
+            load.value, load.key_count = LARGE_VALUE, 200
+            trial.sim.gather(*work(load, trial.store))
+            return load.rate(began_s + 10, began_s + seconds)
+
+    def callers(count: int) -> float:
+        return rate(lambda load, store: [load.one_by_one(store, seconds) for _ in range(count)])
+
+    bearable, steady = callers(12), rate(lambda load, store: [load.steady(store, seconds, ["put"], rate=20)])
+    return {"callers share": callers(60) / bearable, "steady share": steady / bearable}
+
+
+def idle_watchers(seed: int, count: int = 100, seconds: float = 10) -> Figures:
+    """Processes begin to watch quiet keys at random times. The figure is the members' calls to each other a second."""
+
+    def calls() -> int:
+        return sum(row["offered"] for row in sim.faults.counts() if (row["method"], row["part"]) == APPENDS)
+
+    with simulated(seed) as trial, ExitStack() as watches:
+        sim, rng = trial.sim, Random(seed)
+        for number in range(count):
+            watches.enter_context(sim.connect().watch(f"quiet/{number}/"))
+            sim.sleep(rng.uniform(0, 4 / count))
+        sim.sleep(2)
+        before = calls()
+        sim.sleep(seconds)
+        return {"calls": (calls() - before) / seconds}
+
+
 def slow_disks(disk_ms: tuple[int, int], seed: int) -> Figures:
     with simulated(seed, disk_ms=disk_ms) as trial:
         calls = trial.count_calls()
@@ -327,6 +366,8 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "overload-loss": partial(overload, 1, 30, 0.05),
     "collapse": partial(overload, 1, 45, 0),
     "collapse-3": partial(overload, 3, 45, 0),
+    "long-queue": long_queue,
+    "idle-watchers": idle_watchers,
     "slow-disks": partial(slow_disks, (5, 300)),
     "steady-disks": partial(slow_disks, (100, 150)),
     "paused-leader": paused_leader,

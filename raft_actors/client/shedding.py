@@ -1,0 +1,61 @@
+"""Load shedding: which waiting operations a client fails early, so that an overloaded group answers the others in time.
+
+A send queue is first in, first out. Suppose that a put takes 0.3 s, and that the queue has grown longer than the puts'
+timeout of 5 s. Each put then leaves just before its deadline. The group works all the time, and every answer is late.
+
+So the client learns from such an answer. If a put left with 0.25 s to go, and its answer came too late, the next puts
+need a *reserve* of 0.5 s. Until the queue is empty, the client *sheds* those that have less time left: they fail
+unsent, and younger puts take their place. If 0.5 s is too short as well, the next late answer doubles the reserve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import Operation
+
+RESERVE_FACTOR: Final = 2
+"""A larger reserve would shed operations that a quick group can still answer, as when an outage has just ended."""
+
+
+class Shedding:
+    """What one send queue has learned from late answers since it was last empty."""
+
+    def __init__(self, limits: ClientLimits) -> None:
+        self._limits = limits
+        self.reserve_ms = 0
+        """How long before its deadline an operation has to leave. 0: nothing is shed."""
+
+    def answered(self, operations: Iterable[Operation], sent_ms: int, now_ms: int) -> None:
+        """Learn from the answer to a call with these operations, if it is too late for one of them.
+
+        A call without an answer shows an outage, not a long queue. So does an operation that left in the first half of
+        its time.
+        """
+        for operation in operations:
+            if operation.deadline_ms <= now_ms:
+                left_ms, half_ms = operation.deadline_ms - sent_ms, operation.timeout_ms // 2
+                if left_ms < half_ms:
+                    self.reserve_ms = max(self.reserve_ms, min(RESERVE_FACTOR * left_ms, half_ms))
+
+    def choose(self, waiting: Iterable[Operation], count_max: int, now_ms: int) -> list[Operation]:
+        """Returns the operations to shed: the late ones, if the others fill a batch of at most `count_max` operations.
+        Otherwise the late ones take no other operation's place, and may still succeed."""
+        if not self.reserve_ms:
+            return []
+        late: list[Operation] = []
+        others: list[Operation] = []
+        for operation in waiting:
+            (late if self._is_late(operation, now_ms) else others).append(operation)
+        fills_batch = (
+            len(others) >= count_max
+            or sum(len(operation.request) for operation in others) >= self._limits.batch_bytes_max
+            or sum(operation.count for operation in others) >= self._limits.batch_keys_max
+        )
+        return late if fills_batch else []
+
+    def _is_late(self, operation: Operation, now_ms: int) -> bool:
+        needed_ms = min(self.reserve_ms, operation.timeout_ms // 2)
+        return operation.is_sheddable and operation.deadline_ms - now_ms < needed_ms
