@@ -15,7 +15,8 @@ what rules share    persistence (writes, and what waits for them), roles (Raft �
 Raft                election (§5.2), replication and following (§5.3, §5.4), snapshotting (§7)
 the dissertation    reads (§6.4), membership (§4), transfer (§3.10)
 our additions       incarnations (process restarts), log_time (time that the group agrees on), free_space (full disks),
-                    read_lease (reads that trust clocks, on request), standby and latency (thrifty replication)
+                    read_lease (reads that trust clocks, on request), standby and latency (thrifty replication),
+                    loss (sending more while calls are lost)
 what must be true   invariants of a state and of a step; outbox: nothing leaves before its write is durable
 
 This file imports nothing: a server needs only types and entries, and importing the rules would slow its start.

@@ -71,6 +71,8 @@ class SendRequest:
     rpc_id: RpcId
     envelope: Envelope
     after: WriteSeq
+    is_early: bool = False
+    """Whether it belongs to a round of early heartbeats (loss.py), which must not displace the regular ones."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,6 +39,8 @@ ROWS: Final = (
     Row("20 % loss: p90, ms", "loss-20", "p90"),
     Row("20 % loss: failed operations of all seeds", "loss-20", "failed"),
     Row("5 % loss, a blocking caller: calls a second", "blocking", "rate"),
+    Row("5 % loss between the members, a lone put: mean of the slowest tenth, ms", "lost-appends", "put", 3, 4.5),
+    Row("the same for a get", "lost-appends", "get", 1.4, 2),
     Row("a failover under 10 % loss: median behind the first client, ms", "failover", "p50", 2, 5),
     Row("the same: p90, ms", "failover", "p90", 2.5, 5),
     Row("the same: failed puts of all seeds", "failover", "failed"),

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from random import Random
+from statistics import mean
 from typing import Any, Final
 
 import raft_actors
@@ -94,6 +95,11 @@ class Load:
 
 def percentiles(values: Sequence[float]) -> Figures:
     return {f"p{each}": sorted(values)[math.ceil(each / 100 * len(values)) - 1] for each in (50, 90, 99)}
+
+
+def slowest_tenth(values: Sequence[float]) -> float:
+    """Their mean. Unlike a percentile, it does not jump when the share of slow operations crosses a threshold."""
+    return mean(sorted(values)[-math.ceil(len(values) / 10) :])
 
 
 def behind_the_first(loads: Sequence[Load]) -> Figures:
@@ -182,6 +188,17 @@ def blocking(share: float, seed: int, seconds: float = 20) -> Figures:
         load, began_s = trial.new_load(), trial.sim.now_s
         load.blocking(trial.store, seconds)
         return {"rate": load.rate(began_s, trial.sim.now_s)}
+
+
+def lost_appends(seed: int, seconds: float = 10) -> Figures:
+    """A lone caller puts, and then gets, while 5 % of the leader's appends and of their replies are lost."""
+    figures = {}
+    with simulated(seed) as trial:
+        trial.sim.faults.drop(request=0.05, reply=0.05, method="append_entries")
+        for op in MIXED:
+            (load := trial.new_load()).blocking(trial.store, seconds, [op])
+            figures[op] = slowest_tenth(load.took_ms)
+    return figures
 
 
 def distance(seed: int) -> Figures:
@@ -317,6 +334,7 @@ async def _failover_on_ray(inject: faults.Faults, number: int) -> Load:
 TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     **{f"loss-{round(100 * share)}": partial(loss, share) for share in (0.05, 0.1, 0.2)},
     "blocking": partial(blocking, 0.05),
+    "lost-appends": lost_appends,
     "failover": failover,
     "busy-key": busy_key,
     "distance": distance,

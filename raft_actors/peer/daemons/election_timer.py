@@ -1,6 +1,7 @@
 """The daemon "election timer": tells the engine that no leader was heard in time (Raft §5.2).
 
-A leader has no election timeout. There the daemon times the delayed appends to followers on standby (core/standby.py).
+A leader has no election timeout. There the daemon times the delayed appends to followers on standby (core/standby.py),
+and the early heartbeats (core/loss.py).
 """
 
 from __future__ import annotations

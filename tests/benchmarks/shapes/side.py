@@ -19,7 +19,7 @@ from dataclasses import replace
 from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import psutil
@@ -42,6 +42,7 @@ PLAIN: Final = "Ray actor"
 KINDS: Final = ("callers", "leader's server", "leader's peer", "other servers", "other peers", "other actors", "rest")
 MEMBERS: Final = 3
 DELAY_MS: Final = 5
+LOST_SHARE: Final = 0.05
 LEAD_S: Final = 0.05
 """Time for all callers to get their order, so that they begin together."""
 POLL_S: Final = 0.1
@@ -162,11 +163,14 @@ class Side:
             faults = self._with_store.enter_context(import_module("raft_actors.faults").connect(name))
             for source, destination in itertools.permutations(range(MEMBERS), 2):
                 faults.delay((DELAY_MS, DELAY_MS), src=source, dst=destination)
+        if name == "lossy":
+            faults = self._with_store.enter_context(import_module("raft_actors.faults").connect(name))
+            faults.drop(request=LOST_SHARE, reply=LOST_SHARE, method="append_entries")
         self._whole()
 
     def _start(self) -> kv.Client:
         name = str(self._name)
-        options: dict[str, Any] = {"members": 1 if name == "states" else MEMBERS, "faults": name == "slow"}
+        options: dict[str, Any] = {"members": 1 if name == "states" else MEMBERS, "faults": name in ("slow", "lossy")}
         return kv.start(name, data_dir=str(self._directory), start_timeout_s=START_TIMEOUT_S, **options)
 
     def _has_lease_reads(self) -> bool:
@@ -293,6 +297,7 @@ def summary(latencies_s: Sequence[float], took_s: float, used_s: Mapping[str, fl
         "per_s": len(in_order) / took_s,
         "p50_ms": median(in_order) * 1000,
         "p99_ms": in_order[math.ceil(len(in_order) * 0.99) - 1] * 1000,
+        "slowest_tenth_ms": mean(in_order[-math.ceil(len(in_order) / 10) :]) * 1000,
         "cpu_us": sum(used_s.values()) / len(in_order) * 1e6,
         **{kind: seconds / len(in_order) * 1e6 for kind, seconds in used_s.items()},
     }

@@ -7,12 +7,13 @@ from typing import Final, Literal, TypeAlias
 
 Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
 Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing", "help"]
-StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large", "states"]
+StoreName: TypeAlias = Literal["near", "far", "slow", "lossy", "quiet", "large", "states"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
-take 5 ms. `quiet` gets no lease reads, `large` is filled first, and `states`, with one member, holds durable actors."""
+take 5 ms, and `lossy` loses 5 % of its appends and of their replies. `quiet` gets no lease reads, `large` is filled
+first, and `states`, with one member, holds durable actors."""
 
 NO_WORSE: Final = 0.9
-"""The only target against a base: the working tree is at least this many times as good, which allows for noise."""
+"""The usual target against a base: the working tree is at least this many times as good, which allows for noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +85,8 @@ SHAPES: Final = {
     "aio-1024": Shape("near", Load("put", coroutines=1024), (Target("per_s", NO_WORSE),)),
     "100-kb": Shape("near", Load("put", coroutines=64, value_bytes=100_000), (Target("per_s", NO_WORSE),)),
     "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),
+    "lossy-put": Shape("lossy", Load("put"), (Target("slowest_tenth_ms", 1.4), Target("p50_ms"))),
+    "lossy-get": Shape("lossy", Load("get"), (Target("slowest_tenth_ms", NO_WORSE), Target("p50_ms"))),
     "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
     "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
     "start": Shape("quiet", "start", (Target("start_s", NO_WORSE),)),

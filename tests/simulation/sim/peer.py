@@ -11,11 +11,11 @@ from raft_actors.core.events import (
     CompactionRequested,
     Event,
     IncarnationEnded,
+    LeaderTimerFired,
     ReleaseRequested,
     ReplyReceived,
     RequestReceived,
     SnapshotStored,
-    StandbysDue,
 )
 from raft_actors.core.messages import Envelope
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId
@@ -74,8 +74,8 @@ class WatchedEngine(PeerEngine):
             self._process.received[event.request_id] = event.envelope, self.state.log.last
         if type(event) is SnapshotStored:
             self._world.watch.snapshot_stored(self.state, event.snapshot)
-        if type(event) is StandbysDue:
-            self._world.count("a timer fed the standbys")
+        if type(event) is LeaderTimerFired and (leading := self.state.leading) is not None:
+            self._world.count("a timer fed the standbys" if leading.standbys else "a timer sent early heartbeats")
         if type(event) is ReleaseRequested:
             self._world.count("covered entries released from memory")
         if type(event) is CompactionRequested:

@@ -14,6 +14,8 @@ from raft_actors.core.events import (
     HeartbeatDue,
     HelloReceived,
     IncarnationEnded,
+    LeaderTimerFired,
+    LossDetected,
     Proposed,
     ReadAbandoned,
     ReadRequested,
@@ -22,7 +24,6 @@ from raft_actors.core.events import (
     RequestFailed,
     RequestReceived,
     SnapshotStored,
-    StandbysDue,
     StepDownRequested,
     TransferRequested,
 )
@@ -56,12 +57,14 @@ def _event(event: Event) -> str:
             return f"reply {rpc_id} of {envelope.sender}: {describe(envelope.message)}"
         case RequestFailed(rpc_id=rpc_id, to=to):
             return f"request {rpc_id} to {to} failed"
+        case LossDetected(rpc_id=rpc_id):
+            return f"request {rpc_id} seems lost"
         case ElectionTimedOut(timer_id=timer_id):
             return f"election timer {timer_id} fires"
         case HeartbeatDue():
             return "heartbeat due"
-        case StandbysDue():
-            return "standbys due"
+        case LeaderTimerFired():
+            return "leader timer fires"
         case Durable(seq=seq):
             return f"write {seq} is durable"
         case Proposed(proposal_id=proposal_id, data=data):

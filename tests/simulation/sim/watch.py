@@ -85,6 +85,7 @@ MUST_BE_SEEN: Final = (
     "idle log compacted to the newest snapshot",
     "covered entries released from memory",
     "a timer fed the standbys",
+    "a timer sent early heartbeats",
     "application restored from a snapshot",
     "application cut off behind a compaction",
     "state hash agreed",

@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.core.effects import Effect
-from raft_actors.core.events import ChangeRequested, RemoveMember, StandbysDue, TransferRequested
+from raft_actors.core.events import ChangeRequested, LeaderTimerFired, RemoveMember, TransferRequested
 from raft_actors.core.messages import AppendEntries
 from raft_actors.core.types import FreeSpace
 from tests.support.core.builders import (
@@ -38,7 +38,7 @@ def entries_sent(effects: list[Effect]) -> dict[int, int]:
 
 
 def end_delay(peer: Peer) -> list[Effect]:
-    return peer.do(StandbysDue(now_ms=peer.wait(DELAY_MS).now_ms))
+    return peer.do(LeaderTimerFired(now_ms=peer.wait(DELAY_MS).now_ms))
 
 
 def steady(peer: Peer | None = None) -> Peer:
@@ -59,7 +59,7 @@ def write(peer: Peer, *, ms_of: dict[int, int]) -> set[int]:
     for ms, member in sorted([(DELAY_MS, -1), *ends]):
         peer.now_ms = began_ms + ms
         if member == -1:
-            peer.do(StandbysDue(now_ms=peer.now_ms))
+            peer.do(LeaderTimerFired(now_ms=peer.now_ms))
         elif member == 0:
             peer.sync()
         else:
