@@ -91,7 +91,7 @@ class RaftConfig:
         append_entries_max: Maximum number of entries in one AppendEntries message. Default: 512.
         standby_delay_ms: How long the leader may collect new entries for a follower that is not needed for a majority,
             in order to send them in one call. If another follower stalls, writes are delayed by about this long. With
-            0, every follower gets every entry immediately. Default: 20 ms.
+            0, and for 2 s after a lost call, every follower gets every entry immediately. Default: 20 ms.
         apply_bytes_max: Maximum bytes of entries in one call to the server. Default: 4 MiB.
         proposal_bytes_max: Maximum size of one proposal. Must exceed the store's largest batch (8 MiB) plus its
             framing. Default: 9 MiB.
