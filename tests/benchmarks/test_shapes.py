@@ -79,7 +79,8 @@ def test_entities_without_a_base_have_results_and_no_factors() -> None:
 def test_the_kinds_of_processes_share_an_operations_cpu_time() -> None:
     used_s = by_kind({1: "callers", 2: "callers", 3: "rest"}, {1: 1.0, 2: 2.0, 3: 0.0}, {1: 1.01, 2: 2.02, 3: 0.01})
     found = summary([0.001] * 98 + [0.003, 0.005], 2.0, used_s)
-    expected = {"per_s": 50, "p50_ms": 1, "p99_ms": 3, "cpu_us": 400, "callers": 300, "rest": 100}
+    latencies = {"p50_ms": 1, "p99_ms": 3, "slowest_tenth_ms": 1.6}
+    expected = latencies | {"per_s": 50, "cpu_us": 400, "callers": 300, "rest": 100}
     assert found == pytest.approx(dict.fromkeys(KINDS, 0) | expected)
 
 

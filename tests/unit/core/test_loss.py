@@ -12,7 +12,7 @@ from raft_actors.core.events import LeaderTimerFired, LossDetected
 from raft_actors.core.loss import LOSS_REMEMBERED_MS
 from raft_actors.core.types import RpcId
 from tests.support.core.builders import Peer, restored, some
-from tests.unit.core.test_standby import entries_sent, steady
+from tests.support.core.standbys import entries_sent, steady
 
 pytestmark = pytest.mark.quick
 

@@ -6,49 +6,27 @@ member 0, with a manual clock.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from raft_actors.core.effects import Effect
 from raft_actors.core.events import ChangeRequested, LeaderTimerFired, RemoveMember, TransferRequested
-from raft_actors.core.messages import AppendEntries
 from raft_actors.core.types import FreeSpace
 from tests.support.core.builders import (
-    SETTINGS,
     Peer,
     configuration,
     directory,
     elected,
     leader,
     log_of,
-    requests,
     restored,
 )
+from tests.support.core.standbys import DELAY_MS, THRIFTY, entries_sent, steady
 
 pytestmark = pytest.mark.quick
-
-DELAY_MS = 20
-THRIFTY = replace(SETTINGS, standby_delay_ms=DELAY_MS, append_entries_max=8, append_bytes_max=10_000)
-
-
-def entries_sent(effects: list[Effect]) -> dict[int, int]:
-    """How many entries go to which member."""
-    return {to: len(each.entries) for to, each in requests(effects, AppendEntries).items() if each.entries}
 
 
 def end_delay(peer: Peer) -> list[Effect]:
     return peer.do(LeaderTimerFired(now_ms=peer.wait(DELAY_MS).now_ms))
-
-
-def steady(peer: Peer | None = None) -> Peer:
-    """A leader with a committed entry of its term, which all hold."""
-    peer = peer or leader(log=log_of(1), settings=THRIFTY)
-    peer.sync()
-    for member in peer.state.configurations.others(peer.state.member_id):
-        peer.accepted(member.member_id)
-    assert peer.state.commit_index == peer.state.log.last.index
-    return peer
 
 
 def write(peer: Peer, *, ms_of: dict[int, int]) -> set[int]:
