@@ -524,6 +524,8 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: str, styles: Mapping[Any, dict[str,
             _draw_tails_of_seeds(axes, group, style | {"label": label})
         else:
             _draw_tail(axes, group, by, ops["latency_ms"], style | {"label": label})
+    if not (ops["latency_ms"] > 0).any():  # a logarithmic axis cannot find its range in empty lines
+        axes.set(xlim=(1, 10), ylim=(0.01, 1))
     axes.set_xscale("log")
     axes.set_yscale("log")
     _plain_numbers(axes.xaxis)

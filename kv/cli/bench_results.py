@@ -27,7 +27,7 @@ from raft_actors.kv.cli.options import Common, say
 REPORT: Final = "report.html"
 PACKAGES: Final = ("pandas", "pyarrow", "matplotlib")
 WORST_FIRST: Final = (Judgement.ILLEGAL, Judgement.UNKNOWN, Judgement.OK)
-PLOTTED: Final = ("fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term")
+PLOTTED: Final = ("fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
 """The columns of `ops` that the figure of a sweep needs."""
 
 step: Final = partial(demo_steps.step, command="benchmark")

@@ -20,6 +20,7 @@ from raft_actors.analysis.__main__ import main
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.analysis.stats.gaps import gaps_of_run
 from raft_actors.faults import Faults
+from raft_actors.kv.cli.bench_results import PLOTTED
 from tests.support.analysis.runs import points_of
 from tests.support.application.builders import Journal
 
@@ -46,6 +47,16 @@ def test_an_outage_is_in_the_row_of_its_fault(kind: str, op: str, members: int) 
         sim.sleep(1.8)
     longest_ms = analysis.summary(sim.run, "fault")["max_ms"]
     assert (longest_ms[0] < 30, longest_ms[1] > 500) == (True, True)
+
+
+def test_a_killed_server_counts_until_it_runs_again() -> None:
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        sim.faults.kill("leader", only="server")
+        store.put("k", 1)
+        store.put("k", 2)
+    assert list(sim.run.ops["fault"]) == ["none", "kill leader's server", "none"]
 
 
 def test_a_slow_operation_keeps_its_step_of_a_sweep() -> None:
@@ -119,6 +130,19 @@ class TestTheEndOfTheProgram:
         assert analysis.compare(sim.run, sim.run)["one_failed_share"].max() == 0
         assert was_anything_slow(sim.run)[0].tone == "good"
         assert analysis.check_run(sim.run)
+
+    def test_a_run_without_any_latency_has_a_report(self, tmp_path: Path) -> None:
+        with simulate() as sim:
+            sim.connect().submit_put("k", 1)
+        assert "1 operation of your program" in text_of_report(sim.run, tmp_path)
+        for plot in (analysis.plot_tail, analysis.plot_latency, analysis.plot_percentiles):
+            plot(sim.run, ax=(figure := Figure()).subplots())
+            figure.draw_without_rendering()
+
+    def test_the_columns_that_the_bench_plots_tell_it_from_a_failure(self) -> None:
+        with simulate() as sim:
+            sim.connect().submit_put("k", 1)
+        assert analysis.summary(sim.run.ops[list(PLOTTED)], "fault")["failed_share"].item() == 0
 
     def test_a_longer_wait_is_a_failure(self) -> None:
         with simulate() as sim:
