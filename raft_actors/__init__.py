@@ -17,6 +17,7 @@ The public names, by purpose:
 - Tune and change a group: `RaftConfig`, `SessionLimits`, `ArchiveConfig`, `RestoreConfig`, `Members`.
 - Test under failures: `faults` cuts links and kills processes, and `analysis` reads the recorded run.
 - Run the same program in virtual time, without Ray: `simulate`, `Simulation`, `Durations`.
+- Find a bug in your code under random faults, and shrink it: `explore`, `Counterexample`.
 - Measure latency from your own schedule, in a recorded run: `due_at`.
 - Handle failures: `RaftActorsError` is the base of all errors, and says whether a retry can help.
 """
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     from raft_actors.errors import BucketError as BucketError
     from raft_actors.errors import ClientClosed as ClientClosed
     from raft_actors.errors import ConfigError as ConfigError
+    from raft_actors.errors import Counterexample as Counterexample
     from raft_actors.errors import DiskFull as DiskFull
     from raft_actors.errors import FaultFailed as FaultFailed
     from raft_actors.errors import FlushFailed as FlushFailed
@@ -97,6 +99,7 @@ if TYPE_CHECKING:
     from raft_actors.protocol.client_messages import Consistency as Consistency
     from raft_actors.protocol.rejections import NotLeader as NotLeader
     from raft_actors.simulation.durations import Durations as Durations
+    from raft_actors.simulation.explore.search import explore as explore
     from raft_actors.simulation.simulation import Simulation as Simulation
     from raft_actors.simulation.simulation import simulate as simulate
     from raft_actors.storage.interface import OpenStorage as OpenStorage

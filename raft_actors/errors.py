@@ -193,6 +193,19 @@ class TimeLimitReached(RaftActorsError):
     """
 
 
+class Counterexample(RaftActorsError, AssertionError):
+    """`explore` has found a run in which the scenario fails. The cause of this error is the scenario's own error.
+
+    What to do: Run `code`, which repeats the failure, and add prints or breakpoints.
+
+    Attributes:
+        code: Python source that repeats the failure with `simulate`. It needs only the scenario and your class.
+        faults: The faults that remain after shrinking, as a list for `Faults.play`.
+        runs: How many runs with faults it took to find the failure.
+        run: The recorded run of `code`, for the analysis. None if pandas or pyarrow is not installed.
+    """
+
+
 # -- running a group ---------------------------------------------------------------------------------------------------
 
 
@@ -222,7 +235,8 @@ class MembershipError(RaftActorsError):
 
 
 class PeerFailed(RaftActorsError):
-    """The store has shut down, but a member had recorded failures. `failures` lists their messages.
+    """The store has shut down, but a member had recorded failures. Or a member of a simulation was stopped, for its
+    state or its class's error. `failures` lists the messages.
 
     What to do: Read the failures, and the member's log.
     """

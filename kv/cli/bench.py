@@ -24,7 +24,7 @@ from raft_actors.checks import number
 from raft_actors.command_line import FOLDER, LocalPath, Number
 from raft_actors.config import MEMBERS_MAX, RaftConfig
 from raft_actors.errors import ConfigError, RunError
-from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Experiment, LeaderKills, Setup, Sweep
+from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Chaos, Experiment, LeaderKills, Setup, Sweep
 from raft_actors.kv.cli.bench_load import (
     OUTSTANDING_MAX,
     WORKLOADS,
@@ -44,7 +44,7 @@ QUANTILES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "max_ms": 1.0}
 COLUMNS: Final = ("load", "operation", "per_s", *QUANTILES, "failed", "failed_share")
 EXPERIMENT_OPTIONS: Final = frozenset(
     {"workloads", "rate", "seconds", "value_bytes", "drop", "delay", "kill_leader", "members", "raft", "timeout"}
-)
+) | {"chaos"}
 DELAY_MS_MAX: Final = 10_000
 KILLS_MAX: Final = 10_000
 SEEDS_MAX: Final = 1_000
@@ -150,6 +150,13 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     help="Fault experiment: kill both of the leader's processes N times, each time when all members have caught up.",
 )
 @click.option(
+    "--chaos",
+    metavar="SECONDS",
+    type=Number(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
+    help="Fault experiment: for this long, play random faults of clients, members, disks and messages, while a second "
+    "client only reads. The same --seed gives the same list of faults, on Ray and with --simulate.",
+)
+@click.option(
     "--members",
     default=3,
     show_default=True,
@@ -176,7 +183,7 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     default=0,
     show_default=True,
     type=click.IntRange(0, SEED_MAX),
-    help="Seed of a simulated experiment; with --seeds, the first one.",
+    help="Seed of --chaos, or of a simulated experiment; with --seeds, the first one.",
 )
 @click.option(
     "--seeds",
@@ -214,6 +221,7 @@ def bench(
     drop: Sequence[float],
     delay: Sequence[int],
     kill_leader: int | None,
+    chaos: float | None,
     members: int,
     raft: dict[str, int],
     simulate: bool,
@@ -229,10 +237,11 @@ def bench(
     from the time at which an operation was scheduled. A failure ranks as slower than every answer, so a percentile
     among the failures has no number.
 
-    With --drop, --delay, --kill-leader or several rates, the command runs an experiment on a store of its own, and
-    writes a report. Several lists give a step for each combination. An experiment needs no Ray cluster, and uses one
-    only if --address is given. It fails if the history is not linearizable or a fault had no effect, and exits with 3
-    if the check is undecided. With --simulate, it runs in virtual time, and ends much sooner.
+    With --drop, --delay, --kill-leader, --chaos or several rates, the command runs an experiment on a store of its own,
+    and writes a report. Several lists give a step for each combination. An experiment needs no Ray cluster, and uses
+    one only if --address is given. It fails if the history is not linearizable or a fault had no effect (with --chaos:
+    if none had any), and exits with 3 if the check is undecided. With --simulate, it runs in virtual time, and ends
+    much sooner.
 
     \b
     Examples:
@@ -240,16 +249,24 @@ def bench(
       raft-kv bench --drop 0,0.01,0.05,0.1
       raft-kv bench --rate 100,400,1600 --delay 0,10
       raft-kv bench --kill-leader 20 --members 5 --raft heartbeat_interval_ms=50
+      raft-kv bench --chaos 300 --seed 7
       raft-kv bench --simulate --seeds 8 --drop 0,0.01,0.05,0.1
     """
     context = click.get_current_context()
     experiment: Experiment
     rates = rate or [EXPERIMENT_RATE]
     if simulate:
-        _check_simulation(context, rates, has_fault=bool(drop or delay or kill_leader))
-    else:
-        _reject(context, ("seed", "seeds"), "applies only with --simulate")
-    if kill_leader is not None:
+        _check_simulation(context, rates, has_fault=bool(drop or delay or kill_leader or chaos))
+    elif chaos is None:
+        _reject(context, ("seeds",), "applies only with --simulate")
+        _reject(context, ("seed",), "applies only with --simulate or --chaos")
+    if chaos is not None:
+        _reject(context, ("drop", "delay", "kill_leader", "seconds", "seeds"), "cannot be combined with --chaos")
+        if len(rates) > 1:
+            raise click.UsageError("--chaos takes one --rate. Run the command once for each.")
+        experiment = Chaos(chaos, rates[0])
+        raft = {"snapshot_log_bytes": KILLS_SNAPSHOT_LOG_BYTES} | raft
+    elif kill_leader is not None:
         _reject(context, ("drop", "delay", "seconds"), "cannot be combined with --kill-leader")
         if len(rates) > 1:
             raise click.UsageError("--kill-leader takes one --rate. Run the command once for each.")
@@ -258,7 +275,7 @@ def bench(
     elif drop or delay or len(rates) > 1:
         experiment = Sweep(rates, delay, drop, seconds or STEP_S)
     else:
-        only_there = "applies only with --drop, --delay, --kill-leader or several rates"
+        only_there = "applies only with --drop, --delay, --kill-leader, --chaos or several rates"
         _reject(context, ("members", "raft", "data_dir", "record_dir"), only_there)
         one_rate = rate[0] if rate else None
         _measure(common, workloads or ("put", "get"), outstanding, one_rate, replay, seconds or LOAD_S, value_bytes)
@@ -277,7 +294,7 @@ def bench(
         raft=RaftConfig(**raft),
         timeout_s=common.timeout_s,
         seed=seed,
-        command=_command_line(context),
+        command=_command_line(context) + (f" --seed {seed}" if chaos and not simulate else ""),
     )
     from raft_actors.kv.cli.bench_ray import run_on_ray
     from raft_actors.kv.cli.bench_seeds import run_seeds
@@ -292,8 +309,8 @@ def _check_simulation(context: click.Context, rates: Sequence[float], *, has_fau
         raise click.UsageError(f"--simulate cannot sweep the rate, {no_cpu}. Leave out --simulate, or give one --rate.")
     if not has_fault:
         raise click.UsageError(
-            f"--simulate cannot measure throughput, {no_cpu}. Choose a fault with --drop, --delay or --kill-leader, or "
-            "leave out --simulate."
+            f"--simulate cannot measure throughput, {no_cpu}. Choose a fault with --drop, --delay, --kill-leader or "
+            "--chaos, or leave out --simulate."
         )
     _reject(context, ("data_dir",), "does not apply to a simulation, whose disks are in memory")
 

@@ -1,4 +1,4 @@
-"""The fault experiments of `raft-kv bench`: a sweep of lost calls, delays or rates, and a series of killed leaders.
+"""The fault experiments of `raft-kv bench`: a sweep of lost calls, delays or rates, killed leaders, and random faults.
 
 Each experiment has a store of its own, which records a run. A `Backend` provides that store, on Ray (bench_ray.py) or
 in a simulation (bench_simulated.py). The experiment only makes the load and the faults. All numbers then come from
@@ -24,6 +24,7 @@ from raft_actors import analysis, faults, kv
 from raft_actors.analysis import wording
 from raft_actors.config import RaftConfig
 from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS
+from raft_actors.faults.random_lists import Entry, draw_series
 from raft_actors.kv.cli.bench_load import WORKLOADS, PlannedCall, keys_for, load, send_when_due
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
 from raft_actors.recording.schema import SETUP_CLIENT
@@ -36,6 +37,11 @@ CALM_S: Final = (0.5, 1.0)
 KILLS_SNAPSHOT_LOG_BYTES: Final = 128 * 1024
 """The `snapshot_log_bytes` of a store whose leaders are killed. With the default, no snapshot would be taken, so each
 restart would replay a longer log than the one before."""
+WRITER: Final = "writer"
+READER: Final = "reader"
+CHAOS_KEYS: Final = 20
+"""A stale read shows only if its key was written a moment ago, so random faults need a load with few keys."""
+PROGRESS_S: Final = 15.0
 NOT_INJECTED: Final[Sequence[Any]] = (None,)
 NOTES: Final = {
     "rate": "rate: the operations that were due each second. per_s: those that were answered each second.",
@@ -248,7 +254,66 @@ class LeaderKills:
         return Results(distributions(costs), warnings)
 
 
-Experiment: TypeAlias = Sweep | LeaderKills
+@dataclass(frozen=True, slots=True)
+class Chaos:
+    """Plays random faults for `seconds`, under the load of one client, while a second client only reads.
+
+    A client that writes soon leaves a leader that is cut off, since its writes get no answer. Only a client that does
+    nothing else would keep reading from that leader, and so reveal stale reads.
+    """
+
+    seconds: float
+    rate: float
+
+    def faults(self, setup: Setup) -> list[Entry]:
+        return draw_series(random.Random(f"{setup.seed}/chaos"), (WRITER, READER), setup.members, self.seconds)
+
+    def run(self, setup: Setup, backend: Backend, store: kv.Client) -> None:
+        is_over, keys, listed = False, setup.keys[:CHAOS_KEYS], self.faults(setup)
+        with ExitStack() as stack:
+            with backend.step("connecting the clients"):
+                clients = [stack.enter_context(backend.connect(each, setup.timeout_s)) for each in (WRITER, READER)]
+                wait_until_whole(backend, setup.members)
+            checks = []
+            for number, (client, workload) in enumerate(zip(clients, (setup.workload, "get"), strict=True)):
+                calls = load(WORKLOADS[workload], keys, setup.value_bytes, self.rate, 2 * setup.seed + number)
+                sending = send_when_due(client, takewhile(lambda _: not is_over, calls), backend.now_s)
+                checks.append(stack.enter_context(backend.in_background(sending)))
+            try:
+                with backend.step("playing the faults", shows_progress=True):
+                    self._play(listed, backend, checks)
+            finally:
+                is_over = True
+        with backend.step("waiting for a whole store, after the last fault"):
+            wait_until_whole(backend, setup.members)
+
+    def _play(self, listed: Sequence[Entry], backend: Backend, checks: Sequence[Callable[[], None]]) -> None:
+        backend.inject.play(listed)
+        began_s = backend.now_s()
+        try:
+            while (left_s := round(began_s + self.seconds - backend.now_s(), 3)) > 0:
+                backend.say(f"Playing {wording.counted(len(listed), 'random fault')}: {left_s:.0f} s are left.")
+                backend.sleep(min(PROGRESS_S, left_s))
+                for check_load in checks:
+                    check_load()
+        finally:
+            backend.inject.heal()
+
+    @property
+    def note(self) -> str:
+        """Explains the table."""
+        return (
+            "count: the faults that began. took_effect: those that hit a message, a sync or a process.\n"
+            "Operations may fail under these faults. None may return a wrong result."
+        )
+
+    def results(self, run: analysis.Run) -> Results:
+        effects = run.faults.assign(took_effect=analysis.detail(run.faults, "took_effect").eq(True))
+        table = effects.groupby("kind", observed=True)["took_effect"].agg(count="size", took_effect="sum")
+        return Results(table.reset_index(), [])
+
+
+Experiment: TypeAlias = Sweep | LeaderKills | Chaos
 
 
 def conduct(experiment: Experiment, setup: Setup, backend: Backend, path: Path) -> Recorded:
@@ -263,10 +328,12 @@ def conduct(experiment: Experiment, setup: Setup, backend: Backend, path: Path) 
             backend.inject.heal()  # after Ctrl-C, a fault may be in force
             setup_client.get_many(setup.keys)
             stack.close()
-            return Recorded(path, is_complete, _failure_of_check(backend.inject))
+            return Recorded(path, is_complete, _failure_of_check(experiment, backend.inject))
 
 
-def _failure_of_check(inject: faults.Faults) -> str | None:
+def _failure_of_check(experiment: Experiment, inject: faults.Faults) -> str | None:
+    if isinstance(experiment, Chaos) and not any(row["params"]["took_effect"] for row in inject.faults()):
+        return "no fault took effect, so the run proves nothing: give --chaos more seconds"
     try:
         inject.check()
     except faults.FaultFailed as failure:

@@ -14,7 +14,7 @@ from raft_actors import kv
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
-from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Experiment, LeaderKills, Recorded, Setup, conduct
+from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Experiment, Recorded, Setup, Sweep, conduct
 from raft_actors.kv.cli.bench_results import require_analysis, show_results, step
 from raft_actors.kv.cli.demo_kills import DEATH_REPORT
 from raft_actors.kv.cli.demo_setup import (
@@ -92,7 +92,7 @@ def _record(setup: Setup, experiment: Experiment) -> Recorded:
             data_dir = setup.data_dir or str(fresh_directory("bench"))
             if setup.data_dir is None:
                 stack.callback(shutil.rmtree, data_dir, ignore_errors=True)
-            if isinstance(experiment, LeaderKills):  # Ray would explain each of these deaths in a long paragraph
+            if not isinstance(experiment, Sweep):  # Ray would explain each killed process in a long paragraph
                 stack.enter_context(reports_hidden(lambda report: DEATH_REPORT.search(report) is not None))
             stack.enter_context(ray_running(setup.address))
             stack.enter_context(ended_afterwards(name))

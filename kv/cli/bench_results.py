@@ -20,7 +20,7 @@ from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
 from raft_actors.kv.cli import demo_steps
-from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded
+from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded, Sweep
 from raft_actors.kv.cli.demo_run import VERDICTS
 from raft_actors.kv.cli.options import Common, say
 
@@ -142,6 +142,7 @@ def _plot_seeds(experiment: Experiment, plotted: dict[int, Any]) -> Any:
 
     if isinstance(experiment, LeaderKills):
         return plot_costs(plotted)
+    assert isinstance(experiment, Sweep), "--chaos takes one seed"
     swept = "drop" if len(experiment.shares) >= len(experiment.delays_ms) else "delay_ms"
     return analysis.plot_sweep(analysis.concat(plotted, names=["seed"]), PARAMETERS[swept])
 

@@ -140,6 +140,8 @@ class Server:
         self._flushes = Flushes()
         self.error: str | None = None
         """What `status` shows as the present reason why this server does not work."""
+        self.machine_error: BaseException | None = None
+        """The exception of a user's class that has stopped this server."""
         self.malformed_count = 0
         self._check_timer: Cancellable | None = None
         self._check_due_s = 0.0
@@ -378,8 +380,8 @@ class Server:
         self.error, self._apply_failed = str(error), True
         self._machine_stopped = MachineStopped(why=stopped.describe())
         # The author of a class needs the exception's text. In the store, that text could show keys and values.
-        cause = error.__cause__ if isinstance(self._source, type) else None
-        LOG.error("store=%s member=%s %s", self._group, self._member_id, error, exc_info=cause)
+        self.machine_error = error.__cause__ if isinstance(self._source, type) else None
+        LOG.error("store=%s member=%s %s", self._group, self._member_id, error, exc_info=self.machine_error)
 
     def peer_rejects(self, number: int, rejection: application_messages.ProposeRejection) -> None:
         """The peer did not append the proposal with this number."""

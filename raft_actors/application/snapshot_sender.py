@@ -73,6 +73,8 @@ class SnapshotSender:
         self._slow_calls = SlowCalls(subject, now_s)
         self._logged: str | None = None
         """The last failure whose traceback was logged. Retries do not log it again."""
+        self.machine_error: BaseException | None = None
+        """That failure's exception, which a user's class has raised."""
 
     def peer_gone(self) -> None:
         """Drop the transfer: the next peer is a new process, and starts over."""
@@ -148,8 +150,8 @@ class SnapshotSender:
         if isinstance(failure, MachineFailed):
             why = f"{SNAPSHOT_RAISED} with {failure}"
             if why != self._logged:
-                self._logged = why
-                LOG.error("%s %s", self._subject, why, exc_info=failure.__cause__)
+                self._logged, self.machine_error = why, failure.__cause__
+                LOG.error("%s %s", self._subject, why, exc_info=self.machine_error)
         link.reject_slice(SliceRejected(job=job, why=f"the state cannot be read: {why}"))
 
     async def _slice(self, giving: OutgoingSnapshot) -> tuple[Slice, bytes] | None:

@@ -10,7 +10,6 @@ member, a server or a labelled client, not a Ray node.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,7 +19,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors._exports import warn_of_old_name
-from raft_actors.checks import DURATION, TIME_LIMIT, checked, number
+from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
 from raft_actors.clock import REAL, ClientRuntime
@@ -30,12 +29,14 @@ from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
+from raft_actors.faults.fault_lists import read_list
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.model.plan import RuleBuilder
 from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node, nodes_of, plain, with_members
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S, ASK_S
+from raft_actors.faults.validation import MILLISECONDS
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
@@ -51,7 +52,6 @@ DISTRIBUTION_S: Final = 15.0
 FOR_S: Final = 60.0
 """Default duration of a process fault, in seconds."""
 POLL_S: Final = 0.02
-_MILLISECONDS: Final = number("milliseconds, finite and at least 0", lambda ms: 0 <= ms < math.inf)
 
 
 class InjectorLink(Protocol):
@@ -190,7 +190,8 @@ class Faults(RuleBuilder[str | None], Closing):
             self._ask("remove", fault)
 
     def heal(self) -> None:
-        """Removes all network faults and slow disks, and releases the held messages."""
+        """Removes all network faults and slow disks, and releases the held messages. Also stops the lists of `play`,
+        and ends every fault that they began. Any other pause, or kill with `stay_down`, remains."""
         self._ask("heal")
 
     def counts(self) -> list[dict[str, Any]]:
@@ -317,7 +318,7 @@ class Faults(RuleBuilder[str | None], Closing):
         """
         return self._end(node, "pause")
 
-    @checked(stop_ms=_MILLISECONDS, run_ms=_MILLISECONDS, for_s=DURATION)
+    @checked(stop_ms=MILLISECONDS, run_ms=MILLISECONDS, for_s=DURATION)
     def slow(
         self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
     ) -> None:
@@ -407,6 +408,32 @@ class Faults(RuleBuilder[str | None], Closing):
             node: A member's number, "leader", "follower", or a server as in "s0".
         """
         self._do("kill_node", node)
+
+    # -- lists of faults ----------------------------------------------------------------------------------------------
+
+    def play(self, faults: Sequence[Sequence[Any]]) -> None:
+        """Starts a list of faults, and returns at once. `heal` stops the list.
+
+        The injector plays the list, so the faults begin and end even if this process dies. A role is resolved when its
+        fault begins. A fault is skipped if its role is vacant then, or if the injector rejects it. `check` ignores
+        these faults, and `faults` lists those that began.
+
+        A list means the same faults in a simulation and on Ray. But real timing differs, so it need not cause the same
+        failure.
+
+        Example:
+            injector.play([(0.5, 7, "isolate", "ann", {"held": True}), (2, 0, "kill", "leader")])
+
+        Args:
+            faults: For each fault: its start in seconds from now, its length in seconds, the name of a method of this
+                class, and that method's arguments. A dict at the end holds the keyword arguments. The methods are the
+                network faults, "slow_disk", "kill", "pause" and "slow". The length replaces `for_s`, and matters to a
+                kill only with `stay_down`.
+
+        Raises:
+            ConfigError: An entry is invalid, or more than 10,000 faults would wait. Nothing is played.
+        """
+        self._ask("play", read_list(faults))
 
     # -- the run ------------------------------------------------------------------------------------------------------
 

@@ -20,6 +20,8 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
@@ -113,11 +115,18 @@ class Fault:
     """None if unknown: the rules have reached too few messages, or ask for nothing."""
     unseen_clients: frozenset[Node] = frozenset()
     """Labels, probably misspelt, that are the only reason why `took_effect` is False."""
+    is_played: bool = False
+    """Whether a list of `Faults.play` began the fault. A list is written blindly, so its faults may have no effect."""
 
     @property
     def first_id(self) -> str:
         """The id that adding the fault returned."""
         return self.continues or self.fault_id
+
+    @property
+    def member(self) -> int:
+        """The member whose processes a kill, a pause or a slow phase has hit."""
+        return int(self.target.removeprefix("s"))
 
     def row(self) -> dict[str, object]:
         params = {**self.params, "took_effect": self.took_effect}
@@ -133,6 +142,21 @@ class Fault:
             "t_end": self.ended_ns,
             "params": params,
         }
+
+
+_played: Final[ContextVar[list[Fault] | None]] = ContextVar("played", default=None)
+
+
+@contextmanager
+def playing() -> Iterator[list[Fault]]:
+    """Marks the faults that begin in the block as played, and collects them. Other tasks' faults are not affected."""
+    begun: list[Fault] = []
+    token = _played.set(begun)
+    try:
+        yield begun
+    finally:
+        _played.reset(token)
+        begun[:] = [fault for fault in begun if fault.continues is None]  # the rest of another fault is not ours
 
 
 @dataclass(slots=True)
@@ -179,14 +203,17 @@ class FaultLog:
         fault = Fault(fault_id=fault_id, kind=kind, target=target, params=dict(params), began_ns=now_ns)
         self.faults.append(fault)
         self._by_id[fault_id] = fault
+        if (begun := _played.get()) is not None:
+            fault.is_played = True
+            begun.append(fault)
         return fault
 
     def rows(self) -> list[dict[str, object]]:
         return [fault.row() for fault in self.faults]
 
     def ineffective(self) -> list[Fault]:
-        """Faults that had no effect: a run with one of them shows nothing."""
-        return [fault for fault in self.faults if fault.took_effect is False]
+        """Faults that had no effect: a run with one of them shows nothing. Played faults are left out."""
+        return [each for each in self.faults if each.took_effect is False and not self._by_id[each.first_id].is_played]
 
     def _require_capacity(self, count: int) -> None:
         if len(self.faults) + count > FAULTS_MAX:

@@ -22,9 +22,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from random import Random
+from time import monotonic
 from time import monotonic_ns as now_ns
 from typing import Any, Final
 
@@ -35,13 +37,14 @@ from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
-from raft_actors.errors import FaultFailed
-from raft_actors.faults.fault_log import FaultLog, kept_rules
+from raft_actors.errors import ConfigError, FaultFailed
+from raft_actors.faults.fault_lists import ListedFault, require_capacity
+from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of
 from raft_actors.faults.model.transit import HeldCall, Orders, Report
-from raft_actors.faults.process_faults import ProcessFaults
+from raft_actors.faults.process_faults import ASK_S, ProcessFaults
 from raft_actors.faults.subscribers import TICK_S, Subscribers
 from raft_actors.faults.targets import find_roles
 from raft_actors.faults.validation import check_scope, is_known, member_number, roles_among, unknown_node
@@ -51,6 +54,7 @@ from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
 from raft_actors.process import switch_threads_often
 
+LOG: Final = logging.getLogger("raft_actors.faults")
 LONG_POLL_S: Final = 1.0
 """Maximum seconds that a poll for orders waits for a change."""
 REPORTS_S: Final = 0.25
@@ -90,6 +94,8 @@ class FaultInjector:
         self._rows = FaultRows(group, self._fault_log)
         self._distributed_ns = 0
         """When the latest distribution of the rules began."""
+        self._listed: dict[asyncio.Task[None], asyncio.Event] = {}
+        """A task for each listed fault that has not ended, with the event that stops its list."""
 
     # -- drops, delays and partitions ----------------------------------------------------------------------------------
 
@@ -134,9 +140,9 @@ class FaultInjector:
         return await asyncio.to_thread(find_actor, peer_name(self._group, MemberId(member_number(node)))) is not None
 
     async def heal(self) -> None:
-        """Removes all rules and releases the held messages."""
+        """Stops the lists and ends their faults, removes all rules, and releases the held messages."""
         self._plan.heal()
-        await self._distribute_rules()
+        await asyncio.gather(self._stop_lists(), self._distribute_rules())
 
     async def remove(self, fault_id: str) -> None:
         """Removes this fault's rules, except those that a later fault has replaced.
@@ -170,7 +176,7 @@ class FaultInjector:
             *arguments: The action's own arguments.
         """
         result = await self._process_faults.do(action, node, *arguments)
-        if action == "end_fault":
+        if action in ("end_fault", "end_played"):
             await self._synchronize()  # a resumed process applies the rule changes that it missed
         await self._rows.write_soon()
         return result
@@ -200,6 +206,61 @@ class FaultInjector:
         return await find_roles(
             questions, self._plan.rules, roles, {*map(member_of_node, nodes)}, finite_s(limit_s(timeout_s))
         )
+
+    # -- lists of faults -----------------------------------------------------------------------------------------------
+
+    async def play(self, faults: Sequence[Any]) -> None:
+        """Starts a list of faults.
+
+        Args:
+            faults: The list, as `read_list` returns it.
+        """
+        require_capacity(len(self._listed) + len(faults))
+        began_s, stopped = monotonic(), asyncio.Event()
+        for fault in faults:
+            task = asyncio.create_task(self._play_fault(fault, began_s, stopped))
+            self._listed[task] = stopped
+            task.add_done_callback(self._listed.pop)
+
+    async def _play_fault(self, listed: ListedFault, began_s: float, stopped: asyncio.Event) -> None:
+        """Is never cancelled, because that could leave a fault half injected."""
+        await _wait(stopped, began_s + listed.start_s - monotonic())
+        with playing() as begun:
+            try:
+                await self._begin_listed(listed, stopped)
+            except (FaultFailed, ConfigError) as rejection:
+                LOG.info("store=%s skipped a listed %s: %s", self._group, listed.method, rejection)
+        for fault in begun:
+            await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
+            await self._end_played(fault)
+
+    async def _begin_listed(self, listed: ListedFault, stopped: asyncio.Event) -> None:
+        members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
+        if stopped.is_set():
+            return
+        fault = listed.resolved(members)
+        if fault.rules:
+            await self.add(fault.method, fault.rules)
+        actions = (self.do(fault.action, node, *fault.arguments) for node in fault.nodes)
+        for outcome in await asyncio.gather(*actions, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def _end_played(self, fault: Fault) -> None:
+        try:
+            if fault.rules:
+                await self.remove(fault.fault_id)
+            elif fault.ended_ns is None:
+                await self.do("end_played", fault.member, fault)
+        except FaultFailed as failure:
+            LOG.warning("store=%s could not end the played fault %s: %s", self._group, fault.fault_id, failure)
+
+    async def _stop_lists(self) -> None:
+        """Returns when the faults of all lists have ended, including any that was just beginning."""
+        for stopped in self._listed.values():
+            stopped.set()
+        if self._listed:
+            await asyncio.wait(list(self._listed))
 
     # -- held messages, and counts -------------------------------------------------------------------------------------
 
@@ -314,6 +375,7 @@ class FaultInjector:
 
     async def close(self) -> list[dict[str, object]]:
         """Ends every fault, writes all faults to the store's run if there is one, and returns their rows."""
+        await self._stop_lists()
         self._plan.heal()
         await self._process_faults.expire()
         await asyncio.gather(self._process_faults.end_all(), self._distribute_rules())
@@ -325,6 +387,12 @@ class FaultInjector:
             await asyncio.sleep(WRITE_S)
             await self._process_faults.expire()
             await self._rows.write()
+
+
+async def _wait(stopped: asyncio.Event, seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await stopped.wait()
 
 
 RayFaultInjector: Any = ray.remote(from_fragments(FaultInjector))

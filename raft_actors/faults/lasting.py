@@ -70,6 +70,10 @@ class LastingFaults(Generic[Process]):
         active = self.active.get((SUBJECTS[kind], node))
         return active if active is not None and active.fault.kind == kind else None
 
+    def processes_of(self, fault: Fault) -> list[Node]:
+        """Returns the processes in which this very fault is still in force."""
+        return [node for (_, node), active in self.active.items() if active.fault is fault]
+
     def pop(self, subject: str, nodes: Iterable[Node]) -> list[ActiveFault[Process]]:
         """Removes and returns these processes' faults with this subject. `log_ends` must follow."""
         return [self.active.pop((subject, node)) for node in nodes if (subject, node) in self.active]

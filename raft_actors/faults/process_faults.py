@@ -56,7 +56,9 @@ END_S: Final = 5.0
 POLL_S: Final = 0.1
 DISK_CHECK_TIMEOUT_S: Final = 1.0
 """Seconds that an agent may take to report whether a process exists. Other faults wait meanwhile."""
-ACTIONS: Final = frozenset({"kill", "remove_actor", "restart", "last", "end_fault", "wipe", "damage", "kill_node"})
+ACTIONS: Final = frozenset(
+    {"kill", "remove_actor", "restart", "last", "end_fault", "end_played", "wipe", "damage", "kill_node"}
+)
 AGENT_METHODS: Final = {
     "pause": "stop",
     "slow": "slow",
@@ -250,6 +252,12 @@ class ProcessFaults:
         subject = SUBJECTS[kind]
         targets = process_names(node, None if subject == "run" else "peer")
         return await self._end(subject, [each for each in targets if self._lasting.find(kind, each) is not None])
+
+    async def end_played(self, node: Node, fault: Fault) -> None:
+        """Ends what is left of this pause, slow phase or downtime. A newer fault of the node remains."""
+        if self._lasting.down.get(member_number(node)) is fault:
+            await self.restart(node)
+        await self._end("run", self._lasting.processes_of(fault))
 
     async def _end(self, subject: str, nodes: Iterable[Node]) -> bool:
         """Ends these nodes' faults with this subject. Returns whether any was still active."""

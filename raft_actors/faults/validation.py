@@ -6,9 +6,11 @@ processes, and None for both. Each function raises `FaultFailed`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Final
 
+from raft_actors.checks import number
 from raft_actors.client.operation import OperationKind
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.model.rules import ROLES, Node, Rule, member_of_node
@@ -22,6 +24,7 @@ METHODS: Final = frozenset(
     }
 )
 """Methods that members call on each other, and that clients call on servers."""
+MILLISECONDS: Final = number("milliseconds, finite and at least 0", lambda ms: 0 <= ms < math.inf)
 
 
 def check_scope(rule: Rule) -> None:

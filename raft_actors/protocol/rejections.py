@@ -36,8 +36,8 @@ class InDoubt(Overloaded):
 
     why: ClassVar[str] = "the state machine is not deterministic: the members' results differ, and no majority agrees"
     advice: ClassVar[str] = (
-        "if a member is down, start it to break the tie; otherwise fix `apply`, keep `version` or list the old "
-        "one in `replays`, and `recover` from one member"
+        "if a member is down, start it to break the tie; otherwise fix `apply`, or a `snapshot` or `restore` that "
+        "loses state, keep `version` or list the old one in `replays`, and `recover` from one member"
     )
 
 

@@ -11,11 +11,14 @@ its restart time has passed and no fault holds it back: neither `stay_down`, nor
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
 from raft_actors.core.types import MemberId
-from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules
+from raft_actors.errors import ConfigError, FaultFailed
+from raft_actors.faults.fault_lists import ListedFault, require_capacity
+from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.lasting import ActiveFault, LastingFaults, lasting_params
 from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of
 from raft_actors.faults.model.transit import HeldCall, Report
@@ -62,6 +65,11 @@ class SimulatedInjector:
         self._labels = labels
         self._log = FaultLog()
         self._process_faults = SimulatedProcessFaults(world, self._log, now_ns)
+        self._listed: dict[object, list[Fault]] = {}
+        """For each listed fault that has not ended: what it has begun."""
+        self.list_count = 0
+        """How many lists were started."""
+        self.on_heal: Callable[[], object] = lambda: None
 
     def __reduce__(self) -> NoReturn:
         raise not_simulated("copies of its faults, for other processes")
@@ -102,6 +110,9 @@ class SimulatedInjector:
         self._remove(self._log.rules_of(fault_id))
 
     def heal(self) -> None:
+        self.on_heal()
+        for key in list(self._listed):
+            self._end_listed(key)
         self._remove(self._world.plan.rules)
 
     def _remove(self, rules: Sequence[Rule]) -> None:
@@ -114,6 +125,34 @@ class SimulatedInjector:
         for node in nodes:
             if not is_known(node, self._world.members):
                 raise unknown_node(node, self._world.genesis.group, self._world.members)
+
+    # -- lists of faults ----------------------------------------------------------------------------------------------
+
+    def play(self, faults: Sequence[ListedFault]) -> None:
+        require_capacity(len(self._listed) + len(faults))
+        self.list_count += 1
+        for fault in faults:
+            self._listed[key := object()] = []
+            self._world.timeline.after(round(fault.start_s * SECOND_US), None, self._begin_listed, key, fault)
+
+    def _begin_listed(self, key: object, listed: ListedFault) -> None:
+        if key not in self._listed:  # healed
+            return
+        with playing() as self._listed[key], suppress(FaultFailed, ConfigError):
+            fault = listed.resolved(self.pick(listed.targets, 0) if listed.roles else {})
+            if fault.rules:
+                self.add(fault.method, fault.rules)
+            for node in fault.nodes:
+                with suppress(FaultFailed):  # as on Ray, the other nodes are still hit
+                    self.do(fault.action, node, *fault.arguments)
+        self._world.timeline.after(round(listed.length_s * SECOND_US), None, self._end_listed, key)
+
+    def _end_listed(self, key: object) -> None:
+        for fault in self._listed.pop(key, []):
+            if fault.rules:
+                self.remove(fault.fault_id)
+            else:
+                self._process_faults.end_played(fault.member, fault)
 
     # -- messages, one by one -----------------------------------------------------------------------------------------
 
@@ -212,6 +251,11 @@ class SimulatedProcessFaults:
 
     def end_fault(self, node: Node, kind: str) -> bool:
         return self._end([name for name in process_names(node, None) if self._lasting.find(kind, name) is not None])
+
+    def end_played(self, node: Node, fault: Fault) -> None:
+        if self._lasting.down.get(member_number(node)) is fault:
+            self.restart(node)
+        self._end(self._lasting.processes_of(fault))
 
     def end_all(self) -> None:
         self._end([name for _, name in self._lasting.active])

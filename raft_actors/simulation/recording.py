@@ -100,6 +100,8 @@ class SimulationRecorder(Observer):
         return self._last_ns
 
     def record(self, frame: str, row: Row) -> None:
+        if self._end_ns is not None:  # the members may still be comparing their states
+            return
         self._buffer.offer(frame, self._fingerprinter.apply(frame, row))
         if self._buffer.row_count >= self._batch_rows_max:
             self._write()

@@ -37,6 +37,7 @@ from raft_actors.simulation.client_runtime import SimulatedRuntime, SimulatedSer
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.elections import WHOLE_MS, check_timeout_range, with_elections
 from raft_actors.simulation.injector import SimulatedInjector
+from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.recording import SimulationRecorder
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
@@ -54,6 +55,8 @@ START_S: Final = 60.0
 START_LABEL: Final = "client-0"
 CANCEL_S: Final = 30.0
 """Virtual seconds that `close` gives the cancelled coroutines, which may have to release locks during an outage."""
+COMPARE_S: Final = 15.0
+"""Virtual seconds that `close` gives the members of a user's class to restart, catch up and compare their results."""
 NEEDS_RAY: Final = {
     **dict.fromkeys(("storage_path", "archive", "restore"), "archives"),
     **dict.fromkeys(("placement", "replace_after_s", "recover_after_s", "runtime_env"), "the keeper"),
@@ -234,13 +237,14 @@ class Simulation(Generic[C]):
         self._faults = Faults(SIMULATED, self._injector, self._runtime)
         self._clients: list[Client | Group] = []
         self._spawned = weakref.WeakSet[asyncio.Task[Any]]()
+        self._ended_us: int | None = None
         world.start()
         self._commit_first_write()
 
     @property
     def now_s(self) -> float:
         """The seconds of virtual time since the members were started. A coroutine's `loop.time()` is the same."""
-        return self._time.timeline.now_us / SECOND_US
+        return (self._ended_us or self._time.timeline.now_us) / SECOND_US
 
     @property
     def faults(self) -> Faults:
@@ -407,7 +411,13 @@ class Simulation(Generic[C]):
         """Ends the simulation: cancels the coroutines that still run, closes the clients, and completes the run. A
         second call does nothing.
 
+        Members that run your own class then catch up without faults, and compare their results. So a member that has
+        restored a faulty snapshot is noticed, even if it was killed just before the end. That time is in no run.
+
         Raises:
+            PeerFailed: A member was stopped, because its state differs from the others' or because your class raised.
+                A kill is no such stop. Or no majority agrees on the state, or `snapshot` raised. If the `with` block
+                has raised too, this error is a note on that exception.
             Exception: An exception that no code has seen, of a coroutine or of a task that a coroutine has created.
                 Further such exceptions are notes on the first.
             RunError: The run could not be written to its `record_dir`.
@@ -491,7 +501,13 @@ class Simulation(Generic[C]):
         finally:
             loop.close()
             unwritten = self._recorder.close(self._injector.faults())
-        return loop.take_errors() + ([] if unwritten is None else [unwritten])
+            self._ended_us = self._time.timeline.now_us
+        in_restore = None
+        if self._world.has_user_class:
+            self._time.timeline.after(0, None, self._injector.close)
+            in_restore = self._time.play_after_close(partial(has_compared_states, self._world), COMPARE_S)
+        errors = [*loop.take_errors(), in_restore, member_failure(self._world), unwritten]
+        return [error for error in errors if error is not None]
 
 
 def _add_notes(failure: BaseException, others: list[BaseException]) -> None:

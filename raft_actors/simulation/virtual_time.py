@@ -94,6 +94,14 @@ class VirtualTime:
         """Lets the last waits, which are all short, pass the time limit."""
         self._is_closing = True
 
+    def play_after_close(self, done: Callable[[], object], timeout_s: float) -> Exception | None:
+        """Lets time pass for the members alone. Returns an event's exception, which must not hide an earlier one."""
+        try:
+            self._play(_after(self.timeline.now_us, timeout_s), done)
+        except Exception as failure:
+            return failure
+        return None
+
     def _play(self, until_us: int, done: Callable[[], object] | None) -> bool:
         if self._interruption is not None:  # no further event may run, so the waits of `close` only time out
             self.timeline.now_us = until_us

@@ -51,6 +51,7 @@ from tests.benchmarks.entities.comparison import (
     result_rows,
     run_entities,
 )
+from tests.benchmarks.exploring import run_explore
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -66,6 +67,7 @@ from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
 from tests.benchmarks.stores import fresh_store
 from tests.campaigns.results import RESULTS, publishing_hint
+from tests.support.simulation.planted_bugs import BUGS
 
 SIZE: Final = Size()
 EXTENT: Final = simulated.Extent()
@@ -192,6 +194,17 @@ def causes(*, members: Sequence[int], seed: int, seeds: int, seconds: float, on_
                 _report("causes", list(run_on_ray(count, seed, seconds, _say)), record)
         else:
             _report("causes", list(run_simulated(count, range(seed, seed + seeds), seconds, _say)), record)
+
+
+@main.command(cls=Question)
+@click.option("--bug", "bugs", multiple=True, type=click.Choice(list(BUGS)), help="Only this one; repeatable.")
+@click.option("--seed", default=1000, show_default=True, help="The first seed.")
+@click.option("--seeds", default=10, show_default=True, type=click.IntRange(1))
+@click.option("--clean-runs", default=200, show_default=True, type=click.IntRange(1), help="Of each corrected program.")
+@_record_option
+def explore(bugs: Sequence[str], seed: int, seeds: int, clean_runs: int, record: Path | None) -> None:
+    """How soon `explore` finds five planted bugs, how far it shrinks them, and its false alarms; about 10 minutes."""
+    _report("explore", list(run_explore(bugs or list(BUGS), range(seed, seed + seeds), clean_runs, _say)), record)
 
 
 @main.command("explain-cost", cls=Question)

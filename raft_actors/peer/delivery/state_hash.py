@@ -313,6 +313,7 @@ class HashWatch:
 
     def _fail_as_diverged(self, hash_point: HashPoint) -> None:
         self._ports.failed(
-            f"{DIVERGED} at index {hash_point.index}: its state machine is not "
-            "deterministic, or its memory or code differs from the others'; replace the member"
+            f"{DIVERGED} at index {hash_point.index}, and may be the only right one: check that the state machine's "
+            "snapshot and restore keep its whole state; otherwise it is not deterministic, or this member's memory or "
+            "code differs from the others'; once the class is right, replace the member"
         )

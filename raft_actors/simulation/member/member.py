@@ -37,6 +37,8 @@ class SimulatedMember(ServersMember):
         self.application: ServerProcess | None = None
         self.failure: str | None = None
         """Why the engine has stopped this member. Its peer then stays down."""
+        self.machine_error: BaseException | None = None
+        """The exception of the user's class, if that was the reason."""
         self._make_machine = make_machine
 
     @property
@@ -76,6 +78,8 @@ class SimulatedMember(ServersMember):
     def fail(self, why: str) -> None:
         """Ends the peer permanently, once its engine has finished the current event."""
         self.failure = self.failure or why
+        if self.application is not None:
+            self.machine_error = self.machine_error or self.application.server.machine_error
         self.world.timeline.after(0, None, self.kill_peer)
 
     def _processes(self, only: ProcessKind | None) -> list[SimulatedProcess]:

@@ -1,0 +1,144 @@
+"""Reads the list of faults that `Faults.play` takes, so that an injector can play it without its caller.
+
+The list is plain data. For example, `(0.5, 7, "isolate", "ann", {"held": True})` stands for the call
+`isolate("ann", held=True)`, half a second after `play`, and for the end of that fault seven seconds later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
+
+from raft_actors.checks import DURATION, checked
+from raft_actors.errors import ConfigError, FaultFailed
+from raft_actors.faults.model.plan import RuleBuilder
+from raft_actors.faults.model.rules import ROLES, Node, Rule, check_node, check_rule, nodes_of, plain, with_members
+from raft_actors.faults.validation import MILLISECONDS, check_kill, check_scope, process_names
+
+WAITING_MAX: Final = 10_000
+"""The most listed faults of one injector that have not ended."""
+EXAMPLE: Final = '(0.5, 7, "isolate", "leader", {"held": True})'
+_ANY_MEMBERS: Final[Mapping[Node, int]] = {"leader": -1, "follower": -2}
+"""Stands in for the roles while a list is checked."""
+
+
+class Call(NamedTuple):
+    """An entry of a list, with its parts named."""
+
+    start_s: float
+    length_s: float
+    method: str
+    arguments: Sequence[Any]
+    keywords: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, entry: Sequence[Any]) -> Call:
+        match entry:
+            case [start_s, length_s, str(method), *arguments, dict(keywords)]:
+                return cls(start_s, length_s, method, arguments, keywords)
+            case [start_s, length_s, str(method), *arguments]:
+                return cls(start_s, length_s, method, arguments, {})
+        raise ValueError(f"write a start, a length, a method and its arguments, as in {EXAMPLE}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedFault:
+    """What an injector has to do for one entry: `add(method, rules)`, or `do(action, node, *arguments)` for each of
+    the `nodes`. Rules and nodes may still name roles."""
+
+    start_s: float
+    length_s: float
+    method: str
+    rules: tuple[Rule, ...] = ()
+    nodes: tuple[Node, ...] = ()
+    action: str = ""
+    arguments: tuple[Any, ...] = ()
+
+    @property
+    def targets(self) -> list[Node]:
+        return [*self.nodes, *(node for rule in self.rules for node in nodes_of(rule))]
+
+    @property
+    def roles(self) -> list[str]:
+        return [role for role in ROLES if role in self.targets]
+
+    def resolved(self, members: Mapping[Node, int]) -> ListedFault:
+        """Returns the fault with members in place of its roles. Raises `FaultFailed` if a role is vacant."""
+        for role in self.roles:
+            if role not in members:
+                raise FaultFailed(f"the store has no {role} now: wait for the election")
+        rules = tuple(with_members(rule, members) for rule in self.rules)
+        return replace(self, rules=rules, nodes=tuple(dict.fromkeys(members.get(node, node) for node in self.nodes)))
+
+
+class _Translator(RuleBuilder[ListedFault]):
+    """Has the methods of `Faults` that a list may name. Each returns what its namesake would ask of the injector."""
+
+    def __init__(self, call: Call) -> None:
+        start_s, length_s = DURATION("start", call.start_s), DURATION("length", call.length_s)
+        self._fault = ListedFault(start_s=start_s, length_s=length_s, method=call.method)
+
+    def add(self, word: str, *rules: Rule) -> ListedFault:
+        for rule in rules:
+            check_rule(with_members(rule, _ANY_MEMBERS))
+            check_scope(rule)
+        return replace(self._fault, rules=rules)
+
+    @checked()
+    def kill(self, *nodes: Node, only: str | None = None, stay_down: bool = False) -> ListedFault:
+        for node in nodes:
+            check_kill(_ANY_MEMBERS.get(node, node), only, stay_down)
+        return self._do("kill", nodes, only, (only, stay_down))
+
+    def pause(self, node: Node, *, only: str | None = None) -> ListedFault:
+        return self._do("last", [node], only, ("pause", self._fault.length_s, only))
+
+    @checked(stop_ms=MILLISECONDS, run_ms=MILLISECONDS)
+    def slow(self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: str | None = None) -> ListedFault:
+        return self._do("last", [node], only, ("slow", self._fault.length_s, only, stop_ms, run_ms))
+
+    def _do(self, action: str, nodes: Sequence[Node], only: str | None, arguments: tuple[Any, ...]) -> ListedFault:
+        targets: Any = plain(nodes)
+        for node in targets:
+            if node not in ROLES:
+                check_node(node)
+            process_names(_ANY_MEMBERS.get(node, node), only)
+        return replace(self._fault, action=action, nodes=targets, arguments=arguments)
+
+
+METHODS: Final = tuple(name for name in dir(_Translator) if not name.startswith("_") and name != "add")
+"""The faults that a simulation has too, and that can end by themselves."""
+
+
+def read_list(entries: Iterable[Sequence[Any]]) -> list[ListedFault]:
+    """Raises `ConfigError` for an entry that no store would accept."""
+    if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
+        raise ConfigError(f"faults must be a list: write [{EXAMPLE}]")
+    faults = []
+    for position, entry in enumerate(entries):
+        try:
+            faults.append(_read_entry(entry))
+        except (TypeError, ValueError, FaultFailed) as invalid:
+            cause = str(invalid).removeprefix(f"{_Translator.__name__}.").removeprefix(f"{RuleBuilder.__name__}.")
+            raise ConfigError(f"faults[{position}] is invalid, so nothing is played: {cause}") from None
+    return faults
+
+
+def _read_entry(entry: Sequence[Any]) -> ListedFault:
+    call = Call.of(entry)
+    if call.method not in METHODS:
+        raise ValueError(f"a list cannot have {call.method!r}: use one of {', '.join(METHODS)}")
+    fault: ListedFault = getattr(_Translator(call), call.method)(*call.arguments, **call.keywords)
+    if not (fault.rules or fault.nodes):
+        raise ValueError(f"{call.method} injects nothing with these arguments: pass others, or leave the entry out")
+    return fault
+
+
+def require_capacity(waiting: int) -> None:
+    """Raises `ConfigError` if an injector would have too many listed faults that have not ended."""
+    if waiting > WAITING_MAX:
+        raise ConfigError(
+            f"{waiting:,} faults would wait to be played, and at most {WAITING_MAX:,} may, so this list is not played: "
+            "play it in parts, one after another"
+        )

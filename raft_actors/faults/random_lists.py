@@ -1,0 +1,102 @@
+"""Draws random lists of faults for `Faults.play`: for `explore`, and for `raft-kv bench --chaos`.
+
+A list has two *lanes*, in each of which one fault follows another. The lanes overlap, and some lists have only one:
+
+    clients    ..[ann cut off, 7 s].....[bob cut off, 12 s]...[ann gets no replies, 2 s]..
+    members    .....[kill]......[kill]..........[pause, 2 s].......[kill].......
+
+Raft hides most faults of members from a caller, so the cuts of clients find most bugs in a caller's code. The second
+lane has only one or two kinds of faults in each list, because a bug often needs one kind several times, and other kinds
+get in the way (Groce and others, "Swarm Testing", 2012).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final, TypeAlias
+
+Entry: TypeAlias = tuple[Any, ...]
+"""An entry of a list: the start, the length, the method and its arguments."""
+
+CUT_LENGTHS_S: Final = (2, 7, 7, 12)
+"""Mostly longer than a call's default timeout of 5 s."""
+MEMBER_LENGTHS_S: Final = (0.3, 2, 2, 7)
+"""Too short for an election, long enough for one, and longer than a call's timeout."""
+RESTART_S: Final = 3.0
+"""The length of a kill: the lane waits that long, so that the member is usually back before its next fault."""
+ROUND_S: Final = 4.0
+"""The `length_s` of each list in a series."""
+MEMBER_KINDS: Final = ("kill",) * 4 + ("pause", "slow_disk", "isolate", "partition", "drop", "duplicate", "reorder")
+"""Only a kill makes a member restore a snapshot for certain, so kills are the likeliest."""
+
+
+def draw_list(rng: Random, clients: Sequence[str], members: int, length_s: float) -> list[Entry]:
+    """Returns faults for a scenario that takes `length_s` without faults, in the order of their starts.
+
+    A fault may hold the scenario up for as long as it lasts. So only the gaps between faults count towards `length_s`.
+    """
+    has_cuts, has_others = rng.choice([(True, False)] * 2 + [(True, True)] * 3 + [(False, True)])
+    cuts = _lane(rng, length_s, partial(_cut, rng, clients)) if has_cuts and clients else []
+    if cuts and not has_others:
+        return cuts
+    kinds = rng.sample([kind for kind in MEMBER_KINDS if members > 1 or kind != "partition"], rng.randint(1, 2))
+    span_s = length_s + sum(cut[1] for cut in cuts)
+    others = _lane(rng, span_s, lambda: _member_fault(rng, rng.choice(kinds), members))
+    return sorted(cuts + others, key=lambda entry: entry[0])
+
+
+def draw_series(rng: Random, clients: Sequence[str], members: int, seconds: float) -> list[Entry]:
+    """Returns one list after another, for a load that takes `seconds` whatever happens."""
+    series: list[Entry] = []
+    began_s = 0.0
+    while began_s < seconds:
+        drawn = draw_list(rng, clients, members, ROUND_S)
+        series += [(round(began_s + start_s, 3), *rest) for start_s, *rest in drawn if began_s + start_s < seconds]
+        began_s += max((start_s + length_s for start_s, length_s, *_ in drawn), default=0)
+    return series
+
+
+def _lane(rng: Random, gaps_s: float, draw: Callable[[], Entry]) -> list[Entry]:
+    """Returns faults that follow each other, until the gaps before them add up to `gaps_s`."""
+    lane: list[Entry] = []
+    calm_s = held_up_s = 0.0
+    while (calm_s := calm_s + rng.uniform(0, gaps_s / 2)) < gaps_s:
+        length_s, *call = draw()
+        lane.append((round(calm_s + held_up_s, 3), length_s, *call))
+        held_up_s += length_s
+    return lane
+
+
+def _cut(rng: Random, clients: Sequence[str]) -> Entry:
+    """A held request arrives after its caller has given up. A request whose reply is lost takes effect at once."""
+    client, length_s = rng.choice(clients), _about(rng, CUT_LENGTHS_S)
+    if rng.random() < 2 / 3:
+        return length_s, "isolate", client, {"held": True}
+    return length_s, "drop", {"reply": 1, "dst": client}
+
+
+def _member_fault(rng: Random, kind: str, members: int) -> Entry:
+    role = rng.choice(("leader", "follower")) if members > 1 else "leader"
+    length_s = _about(rng, MEMBER_LENGTHS_S)
+    match kind:
+        case "kill":
+            return RESTART_S, kind, role
+        case "pause":
+            return length_s, kind, role
+        case "slow_disk":
+            return length_s, kind, role, rng.choice((20, 100, 500))
+        case "isolate":
+            return length_s, kind, role, {"held": rng.random() < 0.5}
+        case "partition":
+            minority = sorted(rng.sample(range(members), rng.randint(1, members // 2)))
+            return length_s, kind, minority, [member for member in range(members) if member not in minority]
+        case "drop":
+            return length_s, kind, {"request": 0.2, "reply": 0.2}
+        case _:  # duplicate or reorder
+            return length_s, kind, 0.3, {"late_ms": (1, 300)}
+
+
+def _about(rng: Random, lengths_s: Sequence[float]) -> float:
+    return round(rng.choice(lengths_s) * rng.uniform(0.8, 1.2), 1)

@@ -1,0 +1,9 @@
+"""`explore` runs a user's scenario under random faults, and shrinks the first failure to the fewest faults.
+
+search.py    the public call: a first run without faults, and then one run for each seed
+trial.py     one run: a seed, a list of faults and the settings, and how the scenario failed in it
+shrinking.py drops the faults that the failure does not need
+report.py    the error's message, and the code that repeats the failure
+
+faults/random_lists.py draws the faults.
+"""

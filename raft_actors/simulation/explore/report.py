@@ -1,0 +1,136 @@
+"""Describes a failure that `explore` has found: what failed, the faults in words, and the code that repeats it."""
+
+from __future__ import annotations
+
+import dataclasses
+import linecache
+import os
+import textwrap
+from typing import Any, Final
+
+from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
+from raft_actors.faults.fault_lists import Call
+from raft_actors.faults.random_lists import Entry
+from raft_actors.simulation.explore.trial import Ending, Trial, first_of
+
+FAULTS_SHOWN_MAX: Final = 5
+ERROR_LINES_MAX: Final = 3
+LINE_CHARS_MAX: Final = 400
+CALLS_MAY_FAIL: Final = (
+    "Calls may fail under faults. To allow for that, catch raft_actors.OperationError: a write whose `outcome` is "
+    '"unknown" may still take effect. Or let the calls wait, with sim.connect(timeout_s=None). Call sim.faults.heal() '
+    "before the final checks."
+)
+DOES_NOT_REPEAT: Final = (
+    "The scenario does not repeat itself: a second run with the same seed and faults went differently, so nothing was "
+    "shrunk. Use no real clock, no unseeded random numbers, and no state that outlives a run."
+)
+
+
+def message_of(ending: Ending, found_in: int, drawn_count: int, *, repeats: bool) -> str:
+    """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
+    faults = ending.trial.faults
+    if not repeats:
+        headline = f"run {found_in} failed, but not in the same way again"
+    elif faults:
+        headline = f"run {found_in} failed, and {len(faults)} of its {drawn_count} faults suffice"
+    else:
+        headline = "the scenario fails without any fault"
+    paragraphs = [headline, _what_failed(ending)]
+    if faults:
+        lines = [f"  {_in_words(each)}" for each in faults[:FAULTS_SHOWN_MAX]]
+        if len(faults) > FAULTS_SHOWN_MAX:
+            lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
+        paragraphs.append("\n".join(["The faults:", *lines]))
+    paragraphs += _advice(ending) if repeats else [DOES_NOT_REPEAT]
+    if len(faults) > FAULTS_SHOWN_MAX:
+        paragraphs.append("This error's attribute `code` has the lines of that run.")
+    else:
+        paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(ending.trial).rstrip()}")
+    return "\n\n".join(paragraphs)
+
+
+def _what_failed(ending: Ending) -> str:
+    """A stopped member comes first, because it may be the reason for the scenario's error."""
+    assert ending.error is not None, "only a failure is reported"
+    assert ending.symptom is not None, "a failure has a symptom"
+    error, place, lines = first_of(ending.error), ending.symptom.place, []
+    if (stopped := ending.member_failure) is not None:
+        lines += _error_lines(stopped)
+        if stopped.__cause__ is not None:
+            lines += _error_lines(stopped.__cause__)
+    is_only_the_member = isinstance(error, PeerFailed) and stopped is not None
+    if not is_only_the_member:
+        lines += _error_lines(error)
+    if place is not None:
+        source = linecache.getline(place.file, place.line).strip()
+        where = f"  in {place.function} ({os.path.basename(place.file)}:{place.line})"
+        lines.append(f"{where}: {source}" if source else where)
+    return "\n".join(lines)
+
+
+def _error_lines(error: BaseException) -> list[str]:
+    text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    lines = text.splitlines()[:ERROR_LINES_MAX]
+    return [line if len(line) <= LINE_CHARS_MAX else f"{line[:LINE_CHARS_MAX]}..." for line in lines]
+
+
+def _advice(ending: Ending) -> list[str]:
+    error = None if ending.error is None or ending.member_failure is not None else first_of(ending.error)
+    if isinstance(error, OperationError) and ending.trial.faults:
+        return [CALLS_MAY_FAIL]
+    if isinstance(error, TimeLimitReached):  # its notes say where the coroutines wait
+        return ["\n".join(notes[:ERROR_LINES_MAX])] if (notes := getattr(error, "__notes__", None)) else []
+    return []
+
+
+def _in_words(entry: Entry) -> str:
+    """Describes one of the faults that faults/random_lists.py draws."""
+    call = Call.of(entry)
+    node = call.arguments[0] if call.arguments else None
+    who = f"the {node}" if node in ("leader", "follower") else f"client {node!r}"
+    match call.method:
+        case "kill":
+            return f"at {call.start_s:g} s: {who} is killed, and restarts"
+        case "isolate":
+            what = f"{who} is cut off, and the messages {'arrive afterwards' if call.keywords['held'] else 'are lost'}"
+        case "drop" if "dst" in call.keywords:
+            what = f"the replies to client {call.keywords['dst']!r} are lost"
+        case "drop":
+            what = f"{100 * call.keywords['request']:g} % of all messages are lost"
+        case "pause":
+            what = f"{who} is paused"
+        case "slow_disk":
+            what = f"{who}'s disk takes {call.arguments[1]} ms for each sync"
+        case "partition":
+            what = f"the members {node} are cut off from {call.arguments[1]}, but not from the clients"
+        case _:
+            effect = "arrive twice" if call.method == "duplicate" else "are overtaken"
+            what = f"{100 * call.arguments[0]:g} % of all messages {effect}"
+    return f"at {call.start_s:g} s, for {call.length_s:g} s: {what}"
+
+
+def code_of(trial: Trial) -> str:
+    """Returns source that does what `trial.run` does, in the module of the scenario."""
+    arguments = [f"{name}={_source_of(value)}" for name, value in trial.arguments.items()]
+    name = getattr(trial.scenario, "__qualname__", "")
+    body = [f"{name if name.isidentifier() else 'scenario'}(sim)"]
+    if len(trial.faults) == 1:
+        body.insert(0, f"sim.faults.play({list(trial.faults)!r})")
+    elif trial.faults:
+        body[:0] = ["sim.faults.play([", *(f"    {each!r}," for each in trial.faults), "])"]
+    block = textwrap.indent("\n".join(body), "    ")
+    return f"import raft_actors\nwith raft_actors.simulate({', '.join(arguments)}) as sim:\n{block}\n"
+
+
+def _source_of(value: Any) -> str:
+    """Writes an argument of `simulate`. A class of settings gets only the fields that differ from their defaults."""
+    if isinstance(value, type):
+        return value.__qualname__.rpartition("<locals>.")[2]
+    if not dataclasses.is_dataclass(value):
+        return "float('inf')" if value == float("inf") else repr(value)
+    kind: Any = type(value)
+    default, names = kind(), [field.name for field in dataclasses.fields(kind) if field.init]
+    changed = {name: getattr(value, name) for name in names if getattr(value, name) != getattr(default, name)}
+    package = "raft_actors.kv" if kind.__module__.startswith("raft_actors.kv.") else "raft_actors"
+    return f"{package}.{kind.__name__}({', '.join(f'{name}={_source_of(each)}' for name, each in changed.items())})"

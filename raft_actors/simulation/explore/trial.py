@@ -1,0 +1,111 @@
+"""One run of a scenario: what decides it, and how it ended."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raft_actors.errors import PeerFailed
+from raft_actors.faults.random_lists import Entry
+from raft_actors.simulation.member_failures import member_failure
+from raft_actors.simulation.simulation import Simulation, simulate
+
+Scenario: TypeAlias = Callable[[Simulation[Any]], object]
+
+SPARE_S: Final = 120
+"""Virtual seconds that a run may take beyond the first run and its own faults."""
+ALSO_FAILURES: Final = ("Failed", "CancelledError")
+"""The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
+_NOT_THE_USERS: Final = frozenset({"raft_actors", *sys.stdlib_module_names})
+
+
+class Place(NamedTuple):
+    """A line of the user's code."""
+
+    file: str
+    line: int
+    function: str
+
+
+class Symptom(NamedTuple):
+    """What two runs must share to count as the same failure. Messages may differ, as they hold values and times."""
+
+    kind: type[BaseException]
+    place: Place | None
+    has_failed_member: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trial:
+    """Everything that decides a run."""
+
+    scenario: Scenario
+    seed: int
+    options: Mapping[str, Any]
+    """The arguments of `simulate`, except the seed."""
+    faults: Sequence[Entry] = ()
+    calm_s: float | None = None
+    """How long the run without faults took, once that is known."""
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """All arguments of `simulate`."""
+        arguments = {"seed": self.seed, **self.options}
+        if self.calm_s is not None:
+            arguments.setdefault("time_limit_s", round(self.calm_s + sum(each[1] for each in self.faults)) + SPARE_S)
+        return arguments
+
+    def run(self, record_dir: str | None = None) -> Ending:
+        """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C."""
+        sim = simulate(**self.arguments, record_dir=record_dir)
+        if self.faults:
+            sim.faults.play(self.faults)
+        try:
+            with sim:
+                self.scenario(sim)
+        except BaseException as error:
+            if not (isinstance(error, Exception) or type(error).__name__ in ALSO_FAILURES):
+                raise
+            return Ending(self, sim, error, member_failure(sim._world))
+        return Ending(self, sim, None, None)
+
+
+class Ending(NamedTuple):
+    """A trial that has run."""
+
+    trial: Trial
+    sim: Simulation[Any]
+    error: BaseException | None
+    """What the `with` block has raised; None if the scenario has passed."""
+    member_failure: PeerFailed | None
+
+    @property
+    def symptom(self) -> Symptom | None:
+        if self.error is None:
+            return None
+        error = first_of(self.error)
+        return Symptom(type(error), _deepest_place(error), self.member_failure is not None)
+
+
+def first_of(error: BaseException) -> BaseException:
+    """Returns the error itself, or the first error in a task group's."""
+    return first_of(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+
+
+def _deepest_place(error: BaseException) -> Place | None:
+    """If we only pass on the error of a user's state machine, the line in that class is the deepest."""
+    frames = list(traceback.walk_tb(error.__traceback__))
+    if type(error).__module__.startswith("raft_actors") and error.__cause__ is not None:
+        frames += traceback.walk_tb(error.__cause__.__traceback__)
+    return next(_users_places(frames[::-1]), None)
+
+
+def _users_places(frames: Sequence[tuple[FrameType, int]]) -> Iterator[Place]:
+    for frame, line in frames:
+        package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
+        if package not in _NOT_THE_USERS and "site-packages" not in file and "dist-packages" not in file:
+            yield Place(file, line, frame.f_code.co_name)
