@@ -153,8 +153,8 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--chaos",
     metavar="SECONDS",
     type=Number(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
-    help="Fault experiment: for this long, play random faults of clients, members, disks and messages, while a second "
-    "client only reads. The same --seed gives the same list of faults, on Ray and with --simulate.",
+    help="Fault experiment: for this long, play random faults of clients, members, disks and messages, while one "
+    "client writes and another reads. The same --seed gives the same list of faults, on Ray and with --simulate.",
 )
 @click.option(
     "--members",
@@ -262,6 +262,8 @@ def bench(
         _reject(context, ("seed",), "applies only with --simulate or --chaos")
     if chaos is not None:
         _reject(context, ("drop", "delay", "kill_leader", "seconds", "seeds"), "cannot be combined with --chaos")
+        if workloads:
+            raise click.UsageError("--chaos has a load of its own, with a writer and a reader. Leave --workload out.")
         if len(rates) > 1:
             raise click.UsageError("--chaos takes one --rate. Run the command once for each.")
         experiment = Chaos(chaos, rates[0])

@@ -256,10 +256,10 @@ class LeaderKills:
 
 @dataclass(frozen=True, slots=True)
 class Chaos:
-    """Plays random faults for `seconds`, under the load of one client, while a second client only reads.
+    """Plays random faults for `seconds`, while one client only writes and another only reads, at half the `rate` each.
 
-    A client that writes soon leaves a leader that is cut off, since its writes get no answer. Only a client that does
-    nothing else would keep reading from that leader, and so reveal stale reads.
+    Suppose that a leader is cut off from its followers, and wrongly answers reads. That shows only if the reader stays
+    with this leader, while the writer finds the new one. A client that does both would do one or the other.
     """
 
     seconds: float
@@ -275,8 +275,8 @@ class Chaos:
                 clients = [stack.enter_context(backend.connect(each, setup.timeout_s)) for each in (WRITER, READER)]
                 wait_until_whole(backend, setup.members)
             checks = []
-            for number, (client, workload) in enumerate(zip(clients, (setup.workload, "get"), strict=True)):
-                calls = load(WORKLOADS[workload], keys, setup.value_bytes, self.rate, 2 * setup.seed + number)
+            for reads, client in enumerate(clients):
+                calls = load(reads, keys, setup.value_bytes, self.rate / 2, 2 * setup.seed + reads)
                 sending = send_when_due(client, takewhile(lambda _: not is_over, calls), backend.now_s)
                 checks.append(stack.enter_context(backend.in_background(sending)))
             try:

@@ -12,7 +12,8 @@ get in the way (Groce and others, "Swarm Testing", 2012).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
 from typing import Any, Final, TypeAlias
@@ -26,8 +27,10 @@ MEMBER_LENGTHS_S: Final = (0.3, 2, 2, 7)
 """Too short for an election, long enough for one, and longer than a call's timeout."""
 RESTART_S: Final = 3.0
 """The length of a kill: the lane waits that long, so that the member is usually back before its next fault."""
-ROUND_S: Final = 4.0
-"""The `length_s` of each list in a series."""
+ELECTION_S: Final = 2.5
+"""Long enough for an election, and for the old leader to step down."""
+MEMBER_GAP_S_MAX: Final = 3.0
+CUT_GAP_S_MAX: Final = 60.0
 MEMBER_KINDS: Final = ("kill",) * 4 + ("pause", "slow_disk", "isolate", "partition", "drop", "duplicate", "reorder")
 """Only a kill makes a member restore a snapshot for certain, so kills are the likeliest."""
 
@@ -48,14 +51,29 @@ def draw_list(rng: Random, clients: Sequence[str], members: int, length_s: float
 
 
 def draw_series(rng: Random, clients: Sequence[str], members: int, seconds: float) -> list[Entry]:
-    """Returns one list after another, for a load that takes `seconds` whatever happens."""
+    """Returns faults for a load that takes `seconds` whatever happens, in the order of their starts.
+
+    Here the store is under test, in one long run. So cuts of clients are rare, and the second lane has every kind.
+    """
+    cuts = (_cut(rng, clients) for _ in itertools.count())
     series: list[Entry] = []
-    began_s = 0.0
-    while began_s < seconds:
-        drawn = draw_list(rng, clients, members, ROUND_S)
-        series += [(round(began_s + start_s, 3), *rest) for start_s, *rest in drawn if began_s + start_s < seconds]
-        began_s += max((start_s + length_s for start_s, length_s, *_ in drawn), default=0)
-    return series
+    for faults, gap_s_max in ((_rounds(rng, members), MEMBER_GAP_S_MAX), (cuts, CUT_GAP_S_MAX)):
+        start_s = 0.0
+        while (start_s := round(start_s + rng.uniform(0, gap_s_max), 3)) < seconds:
+            series.append((start_s, *next(faults)))
+            start_s += series[-1][1]
+    return sorted(series, key=lambda entry: entry[0])
+
+
+def _rounds(rng: Random, members: int) -> Iterator[Entry]:
+    """Yields every kind in each round. A partition needs numbers, so it finds the leader by trying each member."""
+    kinds = [*dict.fromkeys(MEMBER_KINDS), "kill", "partition"]
+    while True:
+        for kind in rng.sample(kinds, len(kinds)):
+            if kind != "partition":
+                yield _member_fault(rng, kind, members)
+            elif members > 1:
+                yield from (_partition(ELECTION_S, [alone], members) for alone in rng.sample(range(members), members))
 
 
 def _lane(rng: Random, gaps_s: float, draw: Callable[[], Entry]) -> list[Entry]:
@@ -90,12 +108,16 @@ def _member_fault(rng: Random, kind: str, members: int) -> Entry:
         case "isolate":
             return length_s, kind, role, {"held": rng.random() < 0.5}
         case "partition":
-            minority = sorted(rng.sample(range(members), rng.randint(1, members // 2)))
-            return length_s, kind, minority, [member for member in range(members) if member not in minority]
+            return _partition(length_s, sorted(rng.sample(range(members), rng.randint(1, members // 2))), members)
         case "drop":
             return length_s, kind, {"request": 0.2, "reply": 0.2}
         case _:  # duplicate or reorder
             return length_s, kind, 0.3, {"late_ms": (1, 300)}
+
+
+def _partition(length_s: float, minority: list[int], members: int) -> Entry:
+    """The clients are on no side, so they still reach every member."""
+    return length_s, "partition", minority, [member for member in range(members) if member not in minority]
 
 
 def _about(rng: Random, lengths_s: Sequence[float]) -> float:

@@ -68,6 +68,7 @@ def explore(
         Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
         ConfigError: An argument is invalid. Or the scenario injects faults itself, or leaves no time for any.
     """
+    __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
     _check_arguments(scenario, runs, seed)
     record_dir = options.pop("record_dir", None)
@@ -76,7 +77,7 @@ def explore(
     calm = Trial(scenario=scenario, seed=seed * (RUNS_MAX + 1), options={k: plain(v) for k, v in options.items()})
     first, outline = _first_run(calm)
     if first.error is not None:
-        raise _counterexample(first, 0, calm, record_dir, show)
+        raise _counterexample(first, 0, calm, outline.length_s, record_dir, show)
     if outline.length_s == 0:
         raise ConfigError(
             "no virtual time passes before the scenario ends or calls heal(), so no fault could hit it: call the store "
@@ -88,8 +89,7 @@ def explore(
         show(f"searching: run {number} of {runs}")
         ending = _random_trial(calm, number, outline).run()
         if ending.error is not None:
-            __tracebackhide__ = True  # pytest then shows the user's line
-            raise _counterexample(ending, number, calm, record_dir, show)
+            raise _counterexample(ending, number, calm, outline.length_s, record_dir, show)
         effective.update(row["kind"] for row in ending.sim.faults.faults() if row["params"]["took_effect"])
     return {"runs": runs, "faults": dict(effective.most_common())}
 
@@ -158,7 +158,7 @@ def _with_snapshots(options: Mapping[str, Any], log_bytes: int | None) -> Mappin
 
 
 def _counterexample(
-    found: Ending, number: int, calm: Trial, record_dir: str | None, show: Callable[[str], None]
+    found: Ending, number: int, calm: Trial, length_s: float, record_dir: str | None, show: Callable[[str], None]
 ) -> Counterexample:
     """Repeats and shrinks the failure of the run with this number."""
     best = found
@@ -166,7 +166,7 @@ def _counterexample(
         with _members_silenced():
             repeats = _is_same(found, found.trial.run())
             if repeats:
-                for simpler in shrink(found, lambda: show(f"shrinking: {len(best.trial.faults)} faults are left")):
+                for simpler in shrink(found, length_s, lambda left: show(f"shrinking: {left} of the faults left")):
                     best = simpler
                 # The message should show frequent snapshots only if they matter.
                 if (plainer := replace(best.trial, options=calm.options).run()).symptom == found.symptom:

@@ -1,13 +1,14 @@
-"""Shrinks a failure: tries simpler runs, and keeps each that fails in the same way.
+"""Shrinks a failure: tries runs with fewer faults, and keeps each that fails in the same way.
 
-Dropping a fault changes all later delays, so a run can pass although it still has the faults that matter. Each simpler
-list therefore gets several chances: with the later faults moved up, and with other seeds.
+Dropping a fault changes the timing of all that follows, so a run can pass although it still has the faults that matter.
+A shorter list therefore gets several chances: at other times, and with other seeds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import Final
 
 from raft_actors.faults.random_lists import Entry
@@ -15,22 +16,26 @@ from raft_actors.simulation.explore.trial import Ending, Trial
 
 RUNS_MAX: Final = 400
 """The most runs for one failure."""
-OTHER_SEEDS: Final = 2
+POSITIONS: Final = (0.5, 0.25, 0.75)
+"""The shares of the scenario's length to which a fault or a pair is moved. Each is tried with another seed."""
 LONG_S: Final = 15
 """One fault of this length often does what several did together."""
 
 
-def shrink(ending: Ending, on_run: Callable[[], object]) -> Iterator[Ending]:
-    """Yields ever simpler runs with the symptom of `ending`. `on_run` is called before each attempt."""
+def shrink(ending: Ending, length_s: float, on_run: Callable[[int], object]) -> Iterator[Ending]:
+    """Yields ever simpler runs with the symptom of `ending`.
+
+    `length_s` is the scenario's length without faults. Before each run, `on_run` gets the number of faults so far.
+    """
     symptom, tried = ending.symptom, set[str]()
     while True:
-        for trial in _simpler_trials(ending):
+        for trial in _simpler_trials(ending.trial, length_s):
             if (key := repr((trial.seed, trial.faults))) in tried:
                 continue
             if len(tried) >= RUNS_MAX:
                 return
             tried.add(key)
-            on_run()
+            on_run(len(ending.trial.faults))
             if (simpler := trial.run()).symptom == symptom:
                 yield (ending := simpler)
                 break
@@ -38,26 +43,32 @@ def shrink(ending: Ending, on_run: Callable[[], object]) -> Iterator[Ending]:
             return
 
 
-def _simpler_trials(ending: Ending) -> Iterator[Trial]:
-    trial = ending.trial
-    seeds = [trial.seed, *range(OTHER_SEEDS)]
-    lists = list(_shorter_lists(trial.faults))
-    return (replace(trial, seed=seed, faults=faults) for seed in seeds for faults in lists)
+def _simpler_trials(trial: Trial, length_s: float) -> Iterator[Trial]:
+    for attempt, position in enumerate(POSITIONS):
+        for faults in _shorter_lists(trial.faults, length_s, position * length_s):
+            if len(faults) < len(trial.faults):
+                yield replace(trial, seed=attempt or trial.seed, faults=faults)
 
 
-def _shorter_lists(faults: Sequence[Entry]) -> Iterator[list[Entry]]:
-    """Yields the boldest first."""
-    if faults:
-        yield []
-    if len(faults) > 1:
-        for start_s, length_s, *call in faults:
-            yield [(start_s, length_s if call[0] == "kill" else max(length_s, LONG_S), *call)]
+def _shorter_lists(faults: Sequence[Entry], length_s: float, other_start_s: float) -> Iterator[list[Entry]]:
+    """Yields no fault, each fault alone, each pair of neighbours, and then the list without each fault."""
+    yield []
+    for few in [*([_longer(each)] for each in faults), *map(list, pairwise(faults))]:
+        start_s = few[0][0]
+        if start_s < length_s:  # otherwise only the earlier faults have kept the scenario running for so long
+            yield few
+        yield _moved(few, other_start_s - start_s)
     for position in reversed(range(len(faults))):
-        earlier, dropped, later = faults[:position], faults[position], faults[position + 1 :]
+        earlier, (start_s, dropped_s, *_), later = faults[:position], faults[position], faults[position + 1 :]
         yield [*earlier, *later]
-        yield sorted([*earlier, *(_moved_up(each, dropped) for each in later)], key=lambda each: each[0])
+        if later:  # if the dropped fault had held the scenario up, the later ones now hit the same steps as before
+            yield [*earlier, *_moved(later, -min(dropped_s, later[0][0] - start_s))]
 
 
-def _moved_up(fault: Entry, dropped: Entry) -> Entry:
-    """If the dropped fault had held the scenario up, the other fault now hits the same step as before."""
-    return round(max(dropped[0], fault[0] - dropped[1]), 3), *fault[1:]
+def _longer(fault: Entry) -> Entry:
+    start_s, length_s, method, *arguments = fault
+    return start_s, length_s if method == "kill" else max(length_s, LONG_S), method, *arguments
+
+
+def _moved(faults: Sequence[Entry], by_s: float) -> list[Entry]:
+    return [(round(start_s + by_s, 3), *rest) for start_s, *rest in faults]
