@@ -418,6 +418,10 @@ class TestProcesses:
     def test_a_pause_and_a_slow_do_not_end_each_other(self, injector: Faults) -> None:
         programs.reject_a_pause_with_a_slow(injector, injector.pick("follower", timeout_s=PATIENT_S))
 
+    def test_a_list_ends_its_faults_by_itself_or_at_a_heal(self, injector: Faults) -> None:
+        injector.pick("follower", timeout_s=PATIENT_S)
+        programs.play_lists(injector, eventually)
+
     def test_the_store_serves_while_a_member_is_slowed(self, injector: Faults, c1: kv.Client) -> None:
         slow = others_of_three(leader_of(NAME))[0]
         injector.slow(slow, stop_ms=60, run_ms=40)

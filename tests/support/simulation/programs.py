@@ -64,6 +64,30 @@ def reject_a_pause_with_a_slow(injector: Faults, member: int) -> None:
     assert [row["kind"] for row in injector.faults()[-3:]] == ["slow", "pause", "slow"]
 
 
+def play_lists(injector: Faults, until: Until) -> None:
+    """Needs a store of three members, which all run."""
+    before = len(injector.faults())
+
+    def played() -> dict[str, bool]:
+        """Whether each kind of fault has ended."""
+        return {row["kind"]: row["t_end"] is not None for row in injector.faults()[before:]}
+
+    injector.play([(0, 0.1, "isolate", "misspelt"), (0, 0.1, "slow_disk", 7, 10), (0.1, 0.1, "pause", "follower")])
+    until(lambda: played() == {"isolate": True, "pause": True})  # there is no member 7
+    (isolation,) = (row for row in injector.faults()[before:] if row["kind"] == "isolate")
+    assert isolation["params"]["took_effect"] is False
+
+    before = len(injector.faults())
+    injector.slow(0, stop_ms=1, only="server", for_s=600)
+    lasting = [(0, 600, "delay", (1, 1)), (0, 600, "pause", 1), (0, 600, "kill", 2, {"stay_down": True})]
+    injector.play([*lasting, (0, 600, "pause", 0), (600, 1, "cut", 0, 1)])  # member 0 is slowed, so it is not paused
+    until(lambda: played() == dict.fromkeys(("slow", "delay", "pause", "kill"), False))
+    injector.heal()
+    assert played() == {"slow": False, "delay": True, "pause": True, "kill": True}
+    assert injector.end_slow(0)
+    assert not injector.resume(1)
+
+
 def experiment(store: kv.Client, injector: Faults, until: Until) -> None:
     """Meets each kind of fault in a store of three members. `store` has the label "c1", and waits `PATIENT_S`.
 

@@ -207,3 +207,16 @@ def test_ctrl_c_ends_the_processes_of_the_seeds_and_leaves_no_file(tmp_path: Pat
     assert "Interrupted after 0 of 3 seeds" in printed
     assert not list(tmp_path.iterdir())
     until(lambda: not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in children))
+
+
+@pytest.mark.usefixtures("figures")
+def test_chaos_counts_its_faults_and_fails_if_none_took_effect(tmp_path: Path) -> None:
+    result = bench("bench --simulate --chaos 8 --seed 3 --rate 10", tmp_path)
+    assert sum(row["took_effect"] for row in json.loads(result.stdout)) > 0
+    assert "The history is linearizable" in result.stderr
+    run = analysis.load_run(next(tmp_path.iterdir()))
+    assert [set(run.ops["op"][run.ops["client"] == each]) for each in ("writer", "reader")] == [{"put"}, {"get"}]
+    assert list(analysis.detail(run.events, "line").dropna()) == [
+        "raft-kv bench --rate 10 --chaos 8 --simulate --seed 3"
+    ]
+    assert "no fault took effect" in bench("bench --simulate --chaos 0.001", tmp_path, exit_code=1).output

@@ -17,6 +17,7 @@ from ray import cloudpickle
 import raft_actors.faults.injector
 from raft_actors.errors import ConfigError, FaultFailed, TargetGone
 from raft_actors.faults.control import Faults
+from raft_actors.faults.fault_lists import read_list
 from raft_actors.faults.injector import FaultInjector
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Cut, Drop, Isolate, Node
@@ -143,6 +144,28 @@ def test_a_fault_is_recorded_as_soon_as_it_begins_and_ends(
         assert [row["t_end"] is None for row in written] == [True, True, False]
         await injector.close()
         assert [row["t_start"] for row in written] == [written[0]["t_start"]] * 3
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize("ending", ["heal", "close"])
+def test_a_listed_fault_that_is_just_beginning_does_not_outlast_the_list(
+    injector: FaultInjector, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    asked, answer = threading.Event(), threading.Event()
+    monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: (asked.set(), answer.wait(20.0)))
+
+    async def play() -> None:
+        await injector.play(read_list([(0, 600, "cut", 0, "misspelt"), (600, 1, "isolate", 1)]))
+        await asyncio.to_thread(asked.wait, 20.0)
+        stopping = asyncio.create_task(getattr(injector, ending)())
+        await asyncio.sleep(0)
+        answer.set()
+        await asyncio.wait_for(stopping, 20.0)
+        assert (injector._plan.rules, injector._listed) == ((), {})
+        (row,) = await injector.faults()
+        assert row["t_end"] is not None
+        assert await injector.ineffective() == []
 
     asyncio.run(play())
 

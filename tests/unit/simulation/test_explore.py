@@ -1,0 +1,252 @@
+"""`explore` finds, shrinks and reports a failure, and a member that its class has stopped fails a simulation."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import pickle
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raft_actors
+from raft_actors import ConfigError, Counterexample, Durations, OperationError, PeerFailed, RaftConfig, explore, kv
+from raft_actors.simulation.explore import search
+from tests.benchmarks.exploring import count_repeated
+from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
+
+pytestmark = pytest.mark.long
+
+SNAPSHOTS = RaftConfig(snapshot_log_bytes=256)
+
+
+def failure_of(scenario: Any, **options: Any) -> Counterexample:
+    with pytest.raises(Counterexample) as caught:
+        explore(scenario, **options)
+    assert len(str(caught.value).splitlines()) <= 24
+    return caught.value
+
+
+def draw_always(monkeypatch: pytest.MonkeyPatch, *faults: tuple[Any, ...]) -> None:
+    monkeypatch.setattr(search, "draw_list", lambda *_: list(faults))
+
+
+def one_put(sim: Sim) -> None:
+    sim.sleep(0.1)
+    sim.connect("ann").put("a", 1)
+
+
+class Fragile(CorrectBank):
+    def apply(self, index: int, command: bytes) -> bytes:
+        if command == b"poison":
+            raise KeyError("the class's own error")
+        return super().apply(index, command)
+
+
+class TestFailures:
+    def test_a_bug_is_found_and_shrunk_and_a_new_process_repeats_it(self, tmp_path: Path) -> None:
+        failure = failure_of(BUGS["retried append"].wrong.scenario, record_dir=str(tmp_path))
+        assert isinstance(failure, AssertionError)
+        assert str(failure.__cause__) == "an entry is logged twice"
+        assert 1 <= len(failure.faults) <= 2
+        assert 1 <= failure.runs <= 200
+        assert "assert len(entries) == len(set(entries))" in str(failure)
+        assert str(failure).endswith(failure.code.rstrip())
+        assert [failure.run.path] == list(tmp_path.iterdir())
+        assert count_repeated("retried append", [failure]) == 1
+        copy = pickle.loads(pickle.dumps(failure))
+        assert (copy.code, copy.faults, len(copy.run.faults)) == (failure.code, failure.faults, len(failure.faults))
+
+    def test_shrinking_keeps_the_line_that_failed(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.sleep(1)
+            kinds = {row["kind"] for row in sim.faults.faults()}
+            assert not kinds >= {"pause", "duplicate"}
+            assert not kinds
+
+        faults = [(0.1, 1, "pause", "leader"), (0.2, 1, "reorder", 0.3), (0.3, 1, "duplicate", 0.3), (2, 1, "kill", 0)]
+        draw_always(monkeypatch, *faults)
+        failure = failure_of(scenario, members=1)
+        assert [each[2] for each in failure.faults] == ["pause", "duplicate"]
+        assert "config" not in failure.code, "the failure needs no snapshots"
+
+    def test_a_call_that_fails_gets_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        draw_always(monkeypatch, (0, 7, "isolate", "ann", {"held": True}))
+        failure = failure_of(one_put, members=1)
+        assert isinstance(failure.__cause__, OperationError)
+        assert "Calls may fail under faults" in str(failure)
+        assert "at 0 s, for 7 s: client 'ann' is cut off" in str(failure)
+        tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
+        assert tried == {"runs": 2, "faults": {"isolate": 2}}
+
+    def test_a_stopped_member_is_reported_before_the_call_that_failed(self) -> None:
+        failure = failure_of(lambda sim: sim.connect().submit(b"poison"), state_machine=Fragile, members=1)
+        headline, _, member, own_error, *rest = str(failure).splitlines()
+        assert (headline, failure.runs, failure.faults) == ("the scenario fails without any fault", 0, [])
+        assert member.startswith("PeerFailed: member 0 was stopped")
+        assert "the class's own error" in own_error
+        assert "Calls may fail" not in "".join(rest)
+
+    def test_a_scenario_that_does_not_repeat_itself_is_not_shrunk(self) -> None:
+        numbers = itertools.count()
+
+        def scenario(sim: Sim) -> None:
+            sim.sleep(0.1)
+            assert next(numbers) != 1
+
+        assert "does not repeat itself" in str(failure_of(scenario, members=1))
+
+    def test_a_wait_without_end_fails_two_minutes_after_the_faults(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        async def wait(sim: Sim) -> None:
+            await asyncio.sleep(1)
+            if sim.faults.faults():
+                await asyncio.Event().wait()
+
+        draw_always(monkeypatch, (0, 7, "reorder", 0.3))
+        failure = failure_of(lambda sim: sim.gather(wait(sim)), members=1)
+        assert "limit of 128 s" in str(failure)
+        assert "wait waits at" in str(failure)
+
+    def test_the_code_has_every_setting_and_pytests_own_failure_counts(self) -> None:
+        worlds = []
+
+        def scenario(sim: Sim) -> None:
+            worlds.append((sim._world.config, sim._world.durations, sim._limits, sim.now_s))
+            pytest.fail("no")
+
+        config = kv.Config(raft=RaftConfig(standby_delay_ms=0), limits=kv.Limits(key_bytes_max=99))
+        failure = failure_of(scenario, config=config, durations=Durations(link_ms=(3, 4)), seed=-2, time_limit_s=None)
+        with pytest.raises(pytest.fail.Exception):
+            exec(failure.code, {"scenario": scenario})
+        assert worlds[0] == worlds[-1]
+
+    def test_ctrl_c_while_shrinking_keeps_the_failure(self) -> None:
+        numbers = itertools.count()
+
+        def scenario(sim: Sim) -> None:
+            sim.sleep(0.1)
+            if (number := next(numbers)) == 3:
+                raise KeyboardInterrupt
+            assert number == 0
+
+        with pytest.raises(KeyboardInterrupt) as caught:
+            explore(scenario, members=1)
+        assert "sim.faults.play(" in caught.value.__notes__[0]
+
+
+class TestRuns:
+    def test_seeds_share_no_run_and_most_runs_take_snapshots_unless_the_user_decides(self) -> None:
+        seen: list[tuple[int, int]] = []
+
+        def scenario(sim: Sim) -> None:
+            seen.append((sim._seed, sim._world.config.snapshot_log_bytes))
+            sim.sleep(0.01)
+
+        explore(scenario, members=1, runs=20)
+        assert sum(log_bytes < 10_000 for _, log_bytes in seen) > 10
+        explore(scenario, members=1, runs=3, seed=1, config=kv.Config(raft=RaftConfig(snapshot_log_bytes=9999)))
+        assert {log_bytes for _, log_bytes in seen[21:]} == {9999}
+        assert len({seed for seed, _ in seen}) == 25
+
+    def test_faults_aim_at_the_time_and_the_clients_before_heal(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.connect("ann")
+            sim.sleep(2)
+            sim.faults.heal()
+            sim.connect("checker")
+            sim.sleep(1)
+
+        drawn = []
+        monkeypatch.setattr(search, "draw_list", lambda _, *outline: drawn.append(outline) or [])
+        explore(scenario, members=1, runs=1)
+        assert drawn == [(["ann"], 1, pytest.approx(2))]
+
+    def test_a_long_search_shows_progress(self, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+        monkeypatch.setattr(search, "QUIET_S", 0)
+        explore(lambda sim: sim.sleep(0.01), members=1, runs=2)
+        assert "searching: run 1 of 2" in capsys.readouterr().err
+
+    @pytest.mark.parametrize(
+        ("scenario", "options", "said"),
+        [
+            (lambda sim: sim.faults.kill(0), {}, "injects faults itself"),
+            (lambda sim: sim.faults.isolate("ann") and one_put(sim), {}, "injects faults itself"),
+            (lambda sim: sim.faults.play([(9, 1, "kill", 0)]), {}, "injects faults itself"),
+            (lambda sim: sim.faults.heal() or one_put(sim), {}, "no fault could hit it"),
+            (asyncio.sleep, {}, "an async function"),
+            (one_put, {"runs": 0}, "runs=0"),
+            (one_put, {"seed": "7"}, "whole number"),
+            (one_put, {"config": {}}, "not a raft_actors.RaftConfig"),
+        ],
+    )
+    def test_a_mistake_is_no_counterexample(self, scenario: Any, options: dict[str, Any], said: str) -> None:
+        with pytest.raises(ConfigError, match=said):
+            explore(scenario, members=1, **options)
+
+
+def restart_a_follower_and_repeat_a_transfer(sim: Sim) -> None:
+    group = sim.connect()
+    for number in range(20):
+        group.submit(b"%d" % number)
+    sim.sleep(1.5)
+    sim.faults.kill("follower")
+    assert group.submit(b"0") == b"20"
+
+
+class TestStoppedMembers:
+    def test_a_follower_that_restores_a_faulty_snapshot_fails_the_block(self) -> None:
+        suspects = "was stopped: .*snapshot and restore.*replace the member"
+        with (
+            pytest.raises(PeerFailed, match=suspects),
+            raft_actors.simulate(state_machine=Bank, config=SNAPSHOTS) as sim,
+        ):
+            restart_a_follower_and_repeat_a_transfer(sim)
+        assert len(sim.run.ops) == 21
+        sim.close()
+
+    def test_a_kill_does_not_and_the_comparison_is_in_no_run(self) -> None:
+        with raft_actors.simulate(state_machine=CorrectBank, config=SNAPSHOTS) as sim:
+            restart_a_follower_and_repeat_a_transfer(sim)
+            ended_s = sim.now_s
+        assert sim.now_s == pytest.approx(ended_s, abs=0.01)
+        assert sim.run.samples["t"].max() <= 1e9 * sim.now_s
+        assert not sim.run.gaps
+
+    def test_two_members_that_disagree_fail_it_although_neither_is_stopped(self) -> None:
+        numbers = itertools.count()
+
+        class Erratic(Bank):
+            def apply(self, index: int, command: bytes) -> bytes:
+                return b"%d" % next(numbers)
+
+        with pytest.raises(PeerFailed, match="no majority"), raft_actors.simulate(2, state_machine=Erratic) as sim:
+            sim.connect().submit(b"")
+
+    def test_an_apply_that_raises_is_the_cause(self) -> None:
+        def program() -> None:
+            with raft_actors.simulate(state_machine=Fragile) as sim, pytest.raises(OperationError):
+                sim.connect().submit(b"poison", timeout_s=1)
+
+        with pytest.raises(PeerFailed, match="KeyError in apply") as caught:
+            program()
+        assert isinstance(caught.value.__cause__, KeyError)
+
+    def test_the_users_own_exception_is_not_hidden(self) -> None:
+        with pytest.raises(OperationError) as caught, raft_actors.simulate(state_machine=Fragile) as sim:
+            sim.connect().submit(b"poison", timeout_s=1)
+        assert "PeerFailed: member 0 was stopped" in caught.value.__notes__[0]
+
+    @pytest.mark.parametrize("method", ["snapshot", "restore"])
+    def test_a_snapshot_or_a_restore_that_raises_fails_the_block(self, method: str) -> None:
+        def fail(*_: object) -> Iterator[bytes]:
+            raise KeyError(method)
+
+        machine = type("Broken", (CorrectBank,), {method: fail})
+        with (
+            pytest.raises((PeerFailed, RuntimeError), match="KeyError") as caught,
+            raft_actors.simulate(state_machine=machine, config=SNAPSHOTS) as sim,
+        ):
+            restart_a_follower_and_repeat_a_transfer(sim)
+        assert caught.value.__cause__.args == (method,)
