@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
+from random import Random
 from typing import Final
 
 from raft_actors.faults.random_lists import Entry
@@ -16,8 +17,8 @@ from raft_actors.simulation.explore.trial import Ending, Trial
 
 RUNS_MAX: Final = 400
 """The most runs for one failure."""
-POSITIONS: Final = (0.5, 0.25, 0.75)
-"""The shares of the scenario's length to which a fault or a pair is moved. Each is tried with another seed."""
+CHANCES_MIN: Final = 3
+"""How often a shorter list is tried. While more faults than this are left, it gets one chance for each."""
 LONG_S: Final = 15
 """One fault of this length often does what several did together."""
 
@@ -44,20 +45,21 @@ def shrink(ending: Ending, length_s: float, on_run: Callable[[int], object]) -> 
 
 
 def _simpler_trials(trial: Trial, length_s: float) -> Iterator[Trial]:
-    for attempt, position in enumerate(POSITIONS):
-        for faults in _shorter_lists(trial.faults, length_s, position * length_s):
+    for chance in range(max(CHANCES_MIN, len(trial.faults))):
+        for faults in _shorter_lists(trial.faults, length_s, chance):
             if len(faults) < len(trial.faults):
-                yield replace(trial, seed=attempt or trial.seed, faults=faults)
+                yield replace(trial, seed=chance or trial.seed, faults=faults)
 
 
-def _shorter_lists(faults: Sequence[Entry], length_s: float, other_start_s: float) -> Iterator[list[Entry]]:
+def _shorter_lists(faults: Sequence[Entry], length_s: float, chance: int) -> Iterator[list[Entry]]:
     """Yields no fault, each fault alone, each pair of neighbours, and then the list without each fault."""
     yield []
     for few in [*([_longer(each)] for each in faults), *map(list, pairwise(faults))]:
         start_s = few[0][0]
         if start_s < length_s:  # otherwise only the earlier faults have kept the scenario running for so long
             yield few
-        yield _moved(few, other_start_s - start_s)
+        rng = Random(f"{chance}/{[each[1:] for each in few]}")  # the same again if another fault is dropped meanwhile
+        yield _moved(few, rng.uniform(0, length_s) - start_s)
     for position in reversed(range(len(faults))):
         earlier, (start_s, dropped_s, *_), later = faults[:position], faults[position], faults[position + 1 :]
         yield [*earlier, *later]

@@ -211,7 +211,7 @@ class TestStoppedMembers:
             restart_a_follower_and_repeat_a_transfer(sim)
             ended_s = sim.now_s
         assert sim.now_s == pytest.approx(ended_s, abs=0.01)
-        assert sim.run.samples["t"].max() <= 1e9 * sim.now_s
+        assert sim.run.samples["t_sample"].max() <= 1e9 * sim.now_s
         assert not sim.run.gaps
 
     def test_two_members_that_disagree_fail_it_although_neither_is_stopped(self) -> None:
