@@ -230,6 +230,8 @@ class FaultInjector:
                 await self._begin_listed(listed, stopped)
             except (FaultFailed, ConfigError) as rejection:
                 LOG.info("store=%s skipped a listed %s: %s", self._group, listed.method, rejection)
+            except Exception:  # what has begun must still end
+                LOG.exception("store=%s could not begin a listed %s", self._group, listed.method)
         for fault in begun:
             await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
             await self._end_played(fault)

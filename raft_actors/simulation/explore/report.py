@@ -13,8 +13,8 @@ from raft_actors.faults.fault_lists import Call
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.explore.trial import Ending, Trial, first_of
 
-FAULTS_SHOWN_MAX: Final = 5
-ERROR_LINES_MAX: Final = 3
+FAULTS_SHOWN_MAX: Final = 4
+ERROR_LINES_MAX: Final = 2
 LINE_CHARS_MAX: Final = 400
 CALLS_MAY_FAIL: Final = (
     "Calls may fail under faults. To allow for that, catch raft_actors.OperationError: a write whose `outcome` is "
@@ -33,7 +33,7 @@ def message_of(ending: Ending, found_in: int, drawn_count: int, *, repeats: bool
     if not repeats:
         headline = f"run {found_in} failed, but not in the same way again"
     elif faults:
-        headline = f"run {found_in} failed, and {len(faults)} of its {drawn_count} faults suffice"
+        headline = f"run {found_in} failed, and still does with {len(faults)} of its {drawn_count} faults"
     else:
         headline = "the scenario fails without any fault"
     paragraphs = [headline, _what_failed(ending)]
@@ -43,10 +43,7 @@ def message_of(ending: Ending, found_in: int, drawn_count: int, *, repeats: bool
             lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
         paragraphs.append("\n".join(["The faults:", *lines]))
     paragraphs += _advice(ending) if repeats else [DOES_NOT_REPEAT]
-    if len(faults) > FAULTS_SHOWN_MAX:
-        paragraphs.append("This error's attribute `code` has the lines of that run.")
-    else:
-        paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(ending.trial).rstrip()}")
+    paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(ending.trial).rstrip()}")
     return "\n\n".join(paragraphs)
 
 
@@ -115,10 +112,10 @@ def code_of(trial: Trial) -> str:
     arguments = [f"{name}={_source_of(value)}" for name, value in trial.arguments.items()]
     name = getattr(trial.scenario, "__qualname__", "")
     body = [f"{name if name.isidentifier() else 'scenario'}(sim)"]
-    if len(trial.faults) == 1:
-        body.insert(0, f"sim.faults.play({list(trial.faults)!r})")
-    elif trial.faults:
+    if 1 < len(trial.faults) <= FAULTS_SHOWN_MAX:
         body[:0] = ["sim.faults.play([", *(f"    {each!r}," for each in trial.faults), "])"]
+    elif trial.faults:
+        body.insert(0, f"sim.faults.play({list(trial.faults)!r})")
     block = textwrap.indent("\n".join(body), "    ")
     return f"import raft_actors\nwith raft_actors.simulate({', '.join(arguments)}) as sim:\n{block}\n"
 

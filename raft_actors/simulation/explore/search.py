@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -15,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.checks import checked, plain
 from raft_actors.cluster.caller.arguments import record_root
-from raft_actors.cluster.caller.progress import QUIET_S, ProgressLog
+from raft_actors.cluster.caller.progress import QUIET_S, ProgressLog, refreshing
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.faults.random_lists import draw_list
@@ -73,8 +72,14 @@ def explore(
     _check_arguments(scenario, runs, seed)
     record_dir = options.pop("record_dir", None)
     record_dir = None if record_dir is None else record_root(record_dir)
-    show = _progress_printer()
     calm = Trial(scenario=scenario, seed=seed * (RUNS_MAX + 1), options={k: plain(v) for k, v in options.items()})
+    with refreshing(_progress_printer()) as show:
+        return _search(calm, runs, record_dir, show)
+
+
+def _search(calm: Trial, runs: int, record_dir: str | None, show: Callable[[str], None]) -> dict[str, Any]:
+    __tracebackhide__ = True
+    show("searching: the first run, without faults")
     first, outline = _first_run(calm)
     if first.error is not None:
         raise _counterexample(first, 0, calm, outline.length_s, record_dir, show)
@@ -162,15 +167,16 @@ def _counterexample(
 ) -> Counterexample:
     """Repeats and shrinks the failure of the run with this number."""
     best = found
+    show(f"repeating: run {number} has failed")
     try:
         with _members_silenced():
             repeats = _is_same(found, found.trial.run())
             if repeats:
-                for simpler in shrink(found, length_s, lambda left: show(f"shrinking: {left} of the faults left")):
+                for simpler in shrink(found, length_s, lambda left: show(f"shrinking: down to {left} of the faults")):
                     best = simpler
-                # The message should show frequent snapshots only if they matter.
-                if (plainer := replace(best.trial, options=calm.options).run()).symptom == found.symptom:
-                    best = plainer
+                if best.trial.options != calm.options:  # the message shows frequent snapshots only if they matter
+                    plainer = replace(best.trial, options=calm.options).run()
+                    best = plainer if plainer.symptom == found.symptom else best
                 repeats = _is_same(best, recorded := best.trial.run(record_dir))
                 best = recorded if repeats else found
     except KeyboardInterrupt as interruption:
@@ -201,12 +207,11 @@ def _members_silenced() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def _progress_printer() -> Callable[[str], None]:
-    """Returns a function that takes reports of the form "PHASE: DETAIL", and prints some of them."""
-    log, began_s = ProgressLog(), time.monotonic()
+def _progress_printer() -> Callable[[str, float], None]:
+    """Returns a function that takes reports of the form "PHASE: DETAIL" with their times, and prints some of them."""
+    log = ProgressLog()
 
-    def show(report: str) -> None:
-        elapsed_s = time.monotonic() - began_s
+    def show(report: str, elapsed_s: float) -> None:
         if elapsed_s >= QUIET_S and log.accepts(report, elapsed_s):
             print(f"explore after {elapsed_s:.0f} s: {report}", file=sys.stderr, flush=True)
 

@@ -166,7 +166,7 @@ class TestRuns:
     def test_a_long_search_shows_progress(self, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
         monkeypatch.setattr(search, "QUIET_S", 0)
         explore(lambda sim: sim.sleep(0.01), members=1, runs=2)
-        assert "searching: run 1 of 2" in capsys.readouterr().err
+        assert "explore after 0 s: searching" in capsys.readouterr().err
 
     @pytest.mark.parametrize(
         ("scenario", "options", "said"),

@@ -1,35 +1,30 @@
-"""The README's experiment and docs/guide/simulation.md print what they say, and the guide's test finds both bugs."""
+"""The README's experiment and docs/guide/simulation.md print what they say, and the guide's tests find their bugs."""
 
 from __future__ import annotations
 
+import ast
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import raft_actors
+from raft_actors.simulation.explore import shrinking
+from raft_actors.simulation.explore.report import _in_words
 from tests.support.repository.blocks import DOCS, README, each_block
 
 pytestmark = pytest.mark.long
 
 PAGE = DOCS / "guide" / "simulation.md"
-FIRST, LOAD, SETTINGS, WRONG_FUNCTIONS, TEST, RIGHT_FUNCTIONS, DELAYS = each_block(PAGE, "python")
-*EARLIER_OUTPUTS, PYTEST_OUTPUT, LAST_OUTPUT = each_block(PAGE, "text")
+FIRST, LOAD, SETTINGS, WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, BANK, DELAYS = each_block(PAGE, "python")
+*EARLIER_OUTPUTS, LOG_FAILURE, BANK_FAILURE, LAST_OUTPUT = each_block(PAGE, "text")
 
 
-def failures(code: str) -> list[str]:
-    """Runs the page's test with all its parameters. Returns a line for each failure, as pytest prints it."""
-    module: dict[str, Any] = {}
+def module_of(code: str) -> dict[str, Any]:
+    module: dict[str, Any] = {"__name__": "test_log"}
     exec(code, module)
-    test = module["test_each_entry_is_logged_once"]
-    parameters = dict(mark.args for mark in test.pytestmark)
-    lines = []
-    for log in parameters["log"]:
-        for seed in parameters["seed"]:
-            try:
-                test(log, seed)
-            except AssertionError as failure:
-                lines.append(f"FAILED test_log.py::{test.__name__}[{log.__name__}-{seed}] - AssertionError: {failure}")
-    return lines
+    return module
 
 
 def test_the_readme_begins_with_an_experiment_that_prints_what_it_says(capsys: pytest.CaptureFixture[str]) -> None:
@@ -46,13 +41,30 @@ def test_the_programs_print_what_the_page_says(
     assert printed == "".join([*EARLIER_OUTPUTS, LAST_OUTPUT]).splitlines()
 
 
-def test_the_test_names_seeds_for_both_bugs() -> None:
-    found = failures(WRONG_FUNCTIONS + TEST)
-    shown = [line for line in PYTEST_OUTPUT.splitlines() if line.startswith("FAILED")]
-    assert set(shown) <= set(found)
-    assert {line.rpartition(" has ")[2] for line in shown} == {"logged an entry twice", "lost an entry"}
-    assert f"{len(found)} failed, {40 - len(found)} passed" in PYTEST_OUTPUT
+@pytest.mark.parametrize(
+    ("test", "said"),
+    [
+        ("test_retries", "is logged twice"),
+        ("test_lock", "is lost"),
+        ("test_bank", "snapshot and restore|^AssertionError"),
+    ],
+)
+def test_each_bug_is_found(test: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
+    with pytest.raises(raft_actors.Counterexample, match=f"(?m){said}"):
+        module_of(WRONG_FUNCTIONS + TESTS + BANK)[test]()
 
 
-def test_the_corrected_programs_pass() -> None:
-    assert failures(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TEST) == []
+@pytest.mark.parametrize("output", [LOG_FAILURE, BANK_FAILURE], ids=["log", "bank"])
+def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) -> None:
+    """Which faults remain, and whether the page's seed still fails, changes with the timing of any message."""
+    faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
+    assert "\n  ".join(["The faults:", *map(_in_words, faults)]) in output
+
+
+def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, runs=5), raising=False)
+    bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
+    module = module_of(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + bank)
+    for test in ("test_retries", "test_lock", "test_bank"):
+        module[test]()
