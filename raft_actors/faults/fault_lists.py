@@ -39,7 +39,8 @@ class Call(NamedTuple):
                 return cls(start_s, length_s, method, arguments, keywords)
             case [start_s, length_s, str(method), *arguments]:
                 return cls(start_s, length_s, method, arguments, {})
-        raise ValueError(f"write a start, a length, a method and its arguments, as in {EXAMPLE}")
+            case _:
+                raise ValueError(f"write a start, a length, a method and its arguments, as in {EXAMPLE}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

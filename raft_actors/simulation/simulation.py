@@ -36,6 +36,7 @@ from raft_actors.protocol.client_messages import ANSWER, Consistency, Done
 from raft_actors.simulation.client_runtime import SimulatedRuntime, SimulatedServers
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.elections import WHOLE_MS, check_timeout_range, with_elections
+from raft_actors.simulation.event_loop import SimulatedLoop
 from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.recording import SimulationRecorder
@@ -486,7 +487,7 @@ class Simulation(Generic[C]):
 
     def _end(self) -> list[BaseException]:
         """Closes everything, and returns the exceptions that no code has seen."""
-        loop = self._time.loop
+        loop: SimulatedLoop = self._time.loop
         if loop.is_closed():
             return []
         self._require_outside_coroutines("close", "the end of the with block")
