@@ -14,7 +14,7 @@ from raft_actors import kv
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
-from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Experiment, Recorded, Setup, Sweep, conduct
+from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Chaos, Experiment, Recorded, Setup, Sweep, conduct
 from raft_actors.kv.cli.bench_results import require_analysis, show_results, step
 from raft_actors.kv.cli.demo_kills import DEATH_REPORT
 from raft_actors.kv.cli.demo_setup import (
@@ -98,7 +98,8 @@ def _record(setup: Setup, experiment: Experiment) -> Recorded:
             stack.enter_context(ended_afterwards(name))
         with step("starting the store", shows_progress=True):
             path = _start_store(name, setup, data_dir)
-            say(f"The load is {setup.workload}. The run is recorded in {path}")
+            load = "a writer and a reader" if isinstance(experiment, Chaos) else setup.workload
+            say(f"The load is {load}. The run is recorded in {path}")
         with step("starting the fault injector"):
             backend = RayBackend(name, setup.timeout_s)
         recorded = conduct(experiment, setup, backend, path)

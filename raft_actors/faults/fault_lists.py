@@ -23,7 +23,7 @@ _ANY_MEMBERS: Final[Mapping[Node, int]] = {"leader": -1, "follower": -2}
 """Stands in for the roles while a list is checked."""
 
 
-class Call(NamedTuple):
+class NamedEntry(NamedTuple):
     """An entry of a list, with its parts named."""
 
     start_s: float
@@ -33,7 +33,7 @@ class Call(NamedTuple):
     keywords: Mapping[str, Any]
 
     @classmethod
-    def of(cls, entry: Sequence[Any]) -> Call:
+    def of(cls, entry: Sequence[Any]) -> NamedEntry:
         match entry:
             case [start_s, length_s, str(method), *arguments, dict(keywords)]:
                 return cls(start_s, length_s, method, arguments, keywords)
@@ -76,7 +76,7 @@ class ListedFault:
 class _Translator(RuleBuilder[ListedFault]):
     """Has the methods of `Faults` that a list may name. Each returns what its namesake would ask of the injector."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: NamedEntry) -> None:
         start_s, length_s = DURATION("start", call.start_s), DURATION("length", call.length_s)
         self._fault = ListedFault(start_s=start_s, length_s=length_s, method=call.method)
 
@@ -127,7 +127,7 @@ def read_list(entries: Iterable[Sequence[Any]]) -> list[ListedFault]:
 
 
 def _read_entry(entry: Sequence[Any]) -> ListedFault:
-    call = Call.of(entry)
+    call = NamedEntry.of(entry)
     if call.method not in METHODS:
         raise ValueError(f"a list cannot have {call.method!r}: use one of {', '.join(METHODS)}")
     fault: ListedFault = getattr(_Translator(call), call.method)(*call.arguments, **call.keywords)

@@ -9,9 +9,9 @@ import textwrap
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
-from raft_actors.faults.fault_lists import Call
+from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.random_lists import Entry
-from raft_actors.simulation.explore.trial import Ending, Trial, first_of
+from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
 
 FAULTS_SHOWN_MAX: Final = 4
 ERROR_LINES_MAX: Final = 2
@@ -27,32 +27,32 @@ DOES_NOT_REPEAT: Final = (
 )
 
 
-def message_of(ending: Ending, found_in: int, drawn_count: int, *, repeats: bool) -> str:
+def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats: bool) -> str:
     """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
-    faults = ending.trial.faults
+    faults = result.trial.faults
     if not repeats:
         headline = f"run {found_in} failed, but not in the same way again"
     elif faults:
         headline = f"run {found_in} failed, and still does with {len(faults)} of its {drawn_count} faults"
     else:
         headline = "the scenario fails without any fault"
-    paragraphs = [headline, _what_failed(ending)]
+    paragraphs = [headline, _what_failed(result)]
     if faults:
         lines = [f"  {_in_words(each)}" for each in faults[:FAULTS_SHOWN_MAX]]
         if len(faults) > FAULTS_SHOWN_MAX:
             lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
         paragraphs.append("\n".join(["The faults:", *lines]))
-    paragraphs += _advice(ending) if repeats else [DOES_NOT_REPEAT]
-    paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(ending.trial).rstrip()}")
+    paragraphs += _advice(result) if repeats else [DOES_NOT_REPEAT]
+    paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result.trial).rstrip()}")
     return "\n\n".join(paragraphs)
 
 
-def _what_failed(ending: Ending) -> str:
+def _what_failed(result: TrialResult) -> str:
     """A stopped member comes first, because it may be the reason for the scenario's error."""
-    assert ending.error is not None, "only a failure is reported"
-    assert ending.symptom is not None, "a failure has a symptom"
-    error, place, lines = first_of(ending.error), ending.symptom.place, []
-    if (stopped := ending.member_failure) is not None:
+    assert result.error is not None, "only a failure is reported"
+    assert result.symptom is not None, "a failure has a symptom"
+    error, place, lines = first_of(result.error), result.symptom.place, []
+    if (stopped := result.member_failure) is not None:
         lines += _error_lines(stopped)
         if stopped.__cause__ is not None:
             lines += _error_lines(stopped.__cause__)
@@ -72,9 +72,9 @@ def _error_lines(error: BaseException) -> list[str]:
     return [line if len(line) <= LINE_CHARS_MAX else f"{line[:LINE_CHARS_MAX]}..." for line in lines]
 
 
-def _advice(ending: Ending) -> list[str]:
-    error = None if ending.error is None or ending.member_failure is not None else first_of(ending.error)
-    if isinstance(error, OperationError) and ending.trial.faults:
+def _advice(result: TrialResult) -> list[str]:
+    error = None if result.error is None or result.member_failure is not None else first_of(result.error)
+    if isinstance(error, OperationError) and result.trial.faults:
         return [CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the coroutines wait
         return ["\n".join(notes[:ERROR_LINES_MAX])] if (notes := getattr(error, "__notes__", None)) else []
@@ -83,7 +83,7 @@ def _advice(ending: Ending) -> list[str]:
 
 def _in_words(entry: Entry) -> str:
     """Describes one of the faults that faults/random_lists.py draws."""
-    call = Call.of(entry)
+    call = NamedEntry.of(entry)
     node = call.arguments[0] if call.arguments else None
     who = f"the {node}" if node in ("leader", "follower") else f"client {node!r}"
     match call.method:

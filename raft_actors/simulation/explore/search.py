@@ -21,7 +21,7 @@ from raft_actors.faults.random_lists import draw_list
 from raft_actors.kv.config import Config
 from raft_actors.simulation.explore.report import code_of, message_of
 from raft_actors.simulation.explore.shrinking import shrink
-from raft_actors.simulation.explore.trial import Ending, Trial
+from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
 
 RUNS_MAX: Final = 99_999
@@ -92,10 +92,10 @@ def _search(calm: Trial, runs: int, record_dir: str | None, show: Callable[[str]
     effective = Counter[str]()
     for number in range(1, runs + 1):
         show(f"searching: run {number} of {runs}")
-        ending = _random_trial(calm, number, outline).run()
-        if ending.error is not None:
-            raise _counterexample(ending, number, calm, outline.length_s, record_dir, show)
-        effective.update(row["kind"] for row in ending.sim.faults.faults() if row["params"]["took_effect"])
+        result = _random_trial(calm, number, outline).run()
+        if result.error is not None:
+            raise _counterexample(result, number, calm, outline.length_s, record_dir, show)
+        effective.update(row["kind"] for row in result.sim.faults.faults() if row["params"]["took_effect"])
     return {"runs": runs, "faults": dict(effective.most_common())}
 
 
@@ -119,7 +119,7 @@ class _Outline(NamedTuple):
     members: int
 
 
-def _first_run(calm: Trial) -> tuple[Ending, _Outline]:
+def _first_run(calm: Trial) -> tuple[TrialResult, _Outline]:
     """Raises `ConfigError` if the scenario injects faults."""
     outlines: list[_Outline] = []
 
@@ -135,13 +135,13 @@ def _first_run(calm: Trial) -> tuple[Ending, _Outline]:
         finally:
             note_outline()
 
-    ending = replace(calm, scenario=observed).run()
-    if ending.sim.faults.faults() or ending.sim._injector.list_count:
+    result = replace(calm, scenario=observed).run()
+    if result.sim.faults.faults() or result.sim._injector.list_count:
         raise ConfigError(
             "the scenario injects faults itself, which explore could neither vary nor shrink: remove those calls, "
             "except sim.faults.heal(), or run the scenario with raft_actors.simulate"
         )
-    return ending._replace(trial=calm), outlines[0]
+    return result._replace(trial=calm), outlines[0]
 
 
 def _random_trial(calm: Trial, number: int, outline: _Outline) -> Trial:
@@ -163,7 +163,7 @@ def _with_snapshots(options: Mapping[str, Any], log_bytes: int | None) -> Mappin
 
 
 def _counterexample(
-    found: Ending, number: int, calm: Trial, length_s: float, record_dir: str | None, show: Callable[[str], None]
+    found: TrialResult, number: int, calm: Trial, length_s: float, record_dir: str | None, show: Callable[[str], None]
 ) -> Counterexample:
     """Repeats and shrinks the failure of the run with this number."""
     best = found
@@ -191,7 +191,7 @@ def _counterexample(
     return error
 
 
-def _is_same(one: Ending, other: Ending) -> bool:
+def _is_same(one: TrialResult, other: TrialResult) -> bool:
     return (one.symptom, one.sim.now_s) == (other.symptom, other.sim.now_s)
 
 
@@ -213,6 +213,6 @@ def _progress_printer() -> Callable[[str, float], None]:
 
     def show(report: str, elapsed_s: float) -> None:
         if elapsed_s >= QUIET_S and log.accepts(report, elapsed_s):
-            print(f"explore after {elapsed_s:.0f} s: {report}", file=sys.stderr, flush=True)
+            sys.stderr.write(f"explore after {elapsed_s:.0f} s: {report}\n")
 
     return show

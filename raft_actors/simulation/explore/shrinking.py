@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from raft_actors.faults.random_lists import Entry
-from raft_actors.simulation.explore.trial import Ending, Trial
+from raft_actors.simulation.explore.trial import Trial, TrialResult
 
 RUNS_MAX: Final = 400
 """The most runs for one failure."""
@@ -23,22 +23,22 @@ LONG_S: Final = 15
 """One fault of this length often does what several did together."""
 
 
-def shrink(ending: Ending, length_s: float, on_run: Callable[[int], object]) -> Iterator[Ending]:
-    """Yields ever simpler runs with the symptom of `ending`.
+def shrink(result: TrialResult, length_s: float, on_run: Callable[[int], object]) -> Iterator[TrialResult]:
+    """Yields ever simpler runs with the symptom of `result`.
 
     `length_s` is the scenario's length without faults. Before each run, `on_run` gets the number of faults so far.
     """
-    symptom, tried = ending.symptom, set[str]()
+    symptom, tried = result.symptom, set[str]()
     while True:
-        for trial in _simpler_trials(ending.trial, length_s):
+        for trial in _simpler_trials(result.trial, length_s):
             if (key := repr((trial.seed, trial.faults))) in tried:
                 continue
             if len(tried) >= RUNS_MAX:
                 return
             tried.add(key)
-            on_run(len(ending.trial.faults))
+            on_run(len(result.trial.faults))
             if (simpler := trial.run()).symptom == symptom:
-                yield (ending := simpler)
+                yield (result := simpler)
                 break
         else:
             return

@@ -59,7 +59,7 @@ class Trial:
             arguments.setdefault("time_limit_s", round(self.calm_s + sum(each[1] for each in self.faults)) + SPARE_S)
         return arguments
 
-    def run(self, record_dir: str | None = None) -> Ending:
+    def run(self, record_dir: str | None = None) -> TrialResult:
         """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C."""
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
@@ -70,11 +70,11 @@ class Trial:
         except BaseException as error:
             if not (isinstance(error, Exception) or type(error).__name__ in ALSO_FAILURES):
                 raise
-            return Ending(self, sim, error, member_failure(sim._world))
-        return Ending(self, sim, None, None)
+            return TrialResult(self, sim, error, member_failure(sim._world))
+        return TrialResult(self, sim, None, None)
 
 
-class Ending(NamedTuple):
+class TrialResult(NamedTuple):
     """A trial that has run."""
 
     trial: Trial
