@@ -1,4 +1,4 @@
-"""How soon `explore` finds planted bugs with its defaults, how far it shrinks them, and how often it cries wolf."""
+"""How soon `explore` finds planted bugs with its defaults, how far it shrinks them, and its false alarms."""
 
 from __future__ import annotations
 
