@@ -455,6 +455,7 @@ class Requests:
             row=record.asked,
             measure=record.answered,
             is_exempt=(commit.is_exempt or not commit.changed) and not adds and not enqueues,  # it only removes
+            is_sheddable=not acks,
             count=commit.count + len(dequeues) + sum(each.count for kind in further for each in kind),
             keys=(*commit.keys, *adds, *queues),
         )

@@ -9,7 +9,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, product
 from random import Random
@@ -198,17 +198,24 @@ def test_renewals_releases_and_acks_are_not_shed() -> None:
             async with load.store.aio.lock(f"lock/{number}", ttl_s=5):
                 job = await jobs.claim()
                 await asyncio.sleep(12 + number / 7)
-                if number % 2:
-                    await jobs.claim(ack=job)
-                else:
-                    await job.ack()
+                with suppress(kv.errors.Timeout):  # the ack was sent, but its answer may be late
+                    if number % 3 == 0:
+                        await job.ack()
+                    elif number % 3 == 1:
+                        await jobs.claim(ack=job)
+                    else:
+                        async with load.store.aio.transaction(timeout_s=5) as transaction:
+                            transaction.put(f"result/{number}", number)
+                            transaction.ack(job)
 
-        load.store.queue("jobs").put_nowait_batch(range(20))
-        workers = [sim.spawn(work(number)) for number in range(10)]
+        load.store.queue("jobs").put_nowait_batch(range(40))
+        workers = [sim.spawn(work(number)) for number in range(24)]
         sim.sleep(3)
         sim.gather(load.steady(put, 30, 18), *workers)
+        assert len(load.store.scan("result/")) == 8
     ops = sim.run.ops
-    assert set(ops[ops.status != "ok"].op) == {"put"}
+    assert set(ops[~ops.status.isin(["ok", "unknown"])].op) == {"put"}
+    assert set(ops[ops.status == "unknown"].op) <= {"put", "ack", "claim", "commit"}
     assert sum(each.was_shed for each in load.endings) > 100
 
 
