@@ -6,6 +6,7 @@ timeout of 5 s. Each put then leaves just before its deadline. The group works a
 So the client learns from such an answer. If a put left with 0.25 s to go, and its answer came too late, the next puts
 need a *reserve* of 0.5 s. Until the queue is empty, the client *sheds* those that have less time left: they fail
 unsent, and younger puts take their place. If 0.5 s is too short as well, the next late answer doubles the reserve.
+Quick successes shrink it again, because a busy process's queue may never be empty.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from raft_actors.client.operation import Operation
 
 RESERVE_FACTOR: Final = 2
 """A larger reserve would shed operations that a quick group can still answer, as when an outage has just ended."""
+SHRINK_SHARE: Final = 8
+"""One success removes an eighth of a reserve's excess, so that a single small batch does not undo what was learned."""
 
 
 class Shedding:
@@ -39,6 +42,11 @@ class Shedding:
                 left_ms, half_ms = operation.deadline_ms - sent_ms, operation.timeout_ms // 2
                 if left_ms < half_ms:
                     self.reserve_ms = max(self.reserve_ms, min(RESERVE_FACTOR * left_ms, half_ms))
+
+    def succeeded(self, took_ms: int) -> None:
+        """Shrink a reserve that is more than this call would have needed."""
+        excess_ms = max(0, self.reserve_ms - RESERVE_FACTOR * took_ms)
+        self.reserve_ms -= excess_ms // SHRINK_SHARE
 
     def choose(self, waiting: Iterable[Operation], count_max: int, now_ms: int) -> list[Operation]:
         """Returns the operations to shed: the late ones, if the others fill a batch of at most `count_max` operations.

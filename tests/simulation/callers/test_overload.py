@@ -158,6 +158,22 @@ def test_a_backlog_that_fits_its_timeouts_loses_nothing_after_an_overload() -> N
     assert max(each.ended_s - each.began_s for each in load.endings if each.number < 94) > 4
 
 
+def test_a_store_that_is_quick_again_sheds_nothing_although_its_queue_never_empties() -> None:
+    """Each put waits for about 3 s of its 5 s, before the slow period and after it."""
+    with loaded() as load:
+        sim = load.sim
+        callers = [sim.spawn(load.one_by_one(put, each / 8, 35)) for each in range(28)]
+        sim.sleep(8)
+        assert not load.failures
+        sim.faults.delay((1_500, 1_500), method="submit")
+        sim.sleep(10)
+        sim.faults.heal()
+        healed_s = sim.now_s
+        sim.gather(*callers)
+    assert any(each.was_shed for each in load.endings)
+    assert [each.ended_s - healed_s for each in load.failures if each.began_s > healed_s + 3] == []
+
+
 def test_late_answers_to_short_timeouts_do_not_cost_a_long_timeout_half_of_its_time() -> None:
     with loaded() as load:
         hasty = load.sim.spawn(load.steady(partial(put, timeout_s=1), 20, 20))
