@@ -9,7 +9,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, product
 from random import Random
@@ -158,6 +158,22 @@ def test_a_backlog_that_fits_its_timeouts_loses_nothing_after_an_overload() -> N
     assert max(each.ended_s - each.began_s for each in load.endings if each.number < 94) > 4
 
 
+def test_a_store_that_is_quick_again_sheds_nothing_although_its_queue_never_empties() -> None:
+    """Each put waits for about 3 s of its 5 s, before the slow period and after it."""
+    with loaded() as load:
+        sim = load.sim
+        callers = [sim.spawn(load.one_by_one(put, each / 8, 35)) for each in range(28)]
+        sim.sleep(8)
+        assert not load.failures
+        sim.faults.delay((1_500, 1_500), method="submit")
+        sim.sleep(10)
+        sim.faults.heal()
+        healed_s = sim.now_s
+        sim.gather(*callers)
+    assert any(each.was_shed for each in load.endings)
+    assert [each.ended_s - healed_s for each in load.failures if each.began_s > healed_s + 3] == []
+
+
 def test_late_answers_to_short_timeouts_do_not_cost_a_long_timeout_half_of_its_time() -> None:
     with loaded() as load:
         hasty = load.sim.spawn(load.steady(partial(put, timeout_s=1), 20, 20))
@@ -198,17 +214,24 @@ def test_renewals_releases_and_acks_are_not_shed() -> None:
             async with load.store.aio.lock(f"lock/{number}", ttl_s=5):
                 job = await jobs.claim()
                 await asyncio.sleep(12 + number / 7)
-                if number % 2:
-                    await jobs.claim(ack=job)
-                else:
-                    await job.ack()
+                with suppress(kv.errors.Timeout):  # the ack was sent, but its answer may be late
+                    if number % 3 == 0:
+                        await job.ack()
+                    elif number % 3 == 1:
+                        await jobs.claim(ack=job)
+                    else:
+                        async with load.store.aio.transaction(timeout_s=5) as transaction:
+                            transaction.put(f"result/{number}", number)
+                            transaction.ack(job)
 
-        load.store.queue("jobs").put_nowait_batch(range(20))
-        workers = [sim.spawn(work(number)) for number in range(10)]
+        load.store.queue("jobs").put_nowait_batch(range(40))
+        workers = [sim.spawn(work(number)) for number in range(24)]
         sim.sleep(3)
         sim.gather(load.steady(put, 30, 18), *workers)
+        assert len(load.store.scan("result/")) == 8
     ops = sim.run.ops
-    assert set(ops[ops.status != "ok"].op) == {"put"}
+    assert set(ops[~ops.status.isin(["ok", "unknown"])].op) == {"put"}
+    assert set(ops[ops.status == "unknown"].op) <= {"put", "ack", "claim", "commit"}
     assert sum(each.was_shed for each in load.endings) > 100
 
 
