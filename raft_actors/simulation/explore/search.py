@@ -82,7 +82,7 @@ def _search(calm: Trial, runs: int, record_dir: str | None, show: Callable[[str]
     show("searching: the first run, without faults")
     first, outline = _first_run(calm)
     if first.error is not None:
-        raise _counterexample(first, 0, calm, outline.length_s, record_dir, show)
+        raise _counterexample(first, 0, first, outline.length_s, record_dir, show)
     if outline.length_s == 0:
         raise ConfigError(
             "no virtual time passes before the scenario ends or calls heal(), so no fault could hit it: call the store "
@@ -94,7 +94,7 @@ def _search(calm: Trial, runs: int, record_dir: str | None, show: Callable[[str]
         show(f"searching: run {number} of {runs}")
         result = _random_trial(calm, number, outline).run()
         if result.error is not None:
-            raise _counterexample(result, number, calm, outline.length_s, record_dir, show)
+            raise _counterexample(result, number, first, outline.length_s, record_dir, show)
         effective.update(row["kind"] for row in result.sim.faults.faults() if row["params"]["took_effect"])
     return {"runs": runs, "faults": dict(effective.most_common())}
 
@@ -163,14 +163,20 @@ def _with_snapshots(options: Mapping[str, Any], log_bytes: int | None) -> Mappin
 
 
 def _counterexample(
-    found: TrialResult, number: int, calm: Trial, length_s: float, record_dir: str | None, show: Callable[[str], None]
+    found: TrialResult,
+    number: int,
+    first: TrialResult,
+    length_s: float,
+    record_dir: str | None,
+    show: Callable[[str], None],
 ) -> Counterexample:
-    """Repeats and shrinks the failure of the run with this number."""
-    best = found
+    """Repeats and shrinks the failure of the run with this number. `first` is the run without faults."""
+    best, calm = found, first.trial
     show(f"repeating: run {number} has failed")
     try:
         with _members_silenced():
-            repeats = _is_same(found, found.trial.run())
+            # State that an earlier run has left behind would repeat the failure, but also change the first run.
+            repeats = _is_same(found, found.trial.run()) and _is_same(first, calm.run())
             if repeats:
                 for simpler in shrink(found, length_s, lambda left: show(f"shrinking: down to {left} of the faults")):
                     best = simpler

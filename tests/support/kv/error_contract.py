@@ -14,7 +14,7 @@ from raft_actors.errors import Outcome, RaftActorsError
 UNKNOWN = {
     *("Interrupted", "ChangesLost"),
     *("RaftActorsError", "StartFailed", "StartTimeout", "PeerFailed", "StorageError", "BucketError"),
-    *("TaskFailed", "ResultDropped", "FlushFailed", "Timeout", "TimeLimitReached"),
+    *("TaskFailed", "ResultDropped", "FlushFailed", "Timeout", "TimeLimitReached", "Counterexample"),
 }
 RETRYABLE = {
     *("ServiceUnavailable", "Timeout", "NoQuorum", "HeadUnreachable", "Overloaded", "LogFull", "DiskFull"),

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import Future
 from types import FrameType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,7 @@ from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, run
 pytestmark = pytest.mark.quick
 
 NO_STORE: Any = None
-CALLS = waiting.Calls(NO_STORE, NO_STORE, NO_STORE, 1)
+CALLS = waiting.Calls(NO_STORE, NO_STORE, Mock(), 1)
 THREAD, LOOP = ThreadWaiter(CALLS), LoopWaiter(CALLS)
 
 
@@ -121,7 +122,7 @@ class TestCtrlC:
 
         done, passed, only = Future[None](), list[int](), 0
         done.set_result(None)
-        calls = waiting.Calls(NO_STORE, NO_STORE, NO_STORE, 1)
+        calls = waiting.Calls(NO_STORE, NO_STORE, Mock(), 1)
         monkeypatch.setattr(calls, "require_thread", lambda: None)
         before, kept = sys.gettrace(), list[BaseException]()
         while only == 0 or kept:

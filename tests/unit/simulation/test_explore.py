@@ -98,6 +98,16 @@ class TestFailures:
 
         assert "does not repeat itself" in str(failure_of(scenario, members=1))
 
+    def test_state_that_outlives_a_run_is_not_taken_for_a_bug(self) -> None:
+        seen = []
+
+        def scenario(sim: Sim) -> None:
+            sim.sleep(0.1)
+            seen.append(sim.now_s)
+            assert len(seen) == 1
+
+        assert "does not repeat itself" in str(failure_of(scenario, members=1))
+
     def test_a_wait_without_end_fails_two_minutes_after_the_faults(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def wait(sim: Sim) -> None:
             await asyncio.sleep(1)
