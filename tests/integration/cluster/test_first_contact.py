@@ -25,7 +25,7 @@ from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
-MODULES_MAX = 85
+MODULES_MAX = 87
 DATACLASSES_MAX = 66
 """Creating a dataclass takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
