@@ -26,9 +26,9 @@ from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
+from raft_actors.cluster.caller.lost_files import SNAPSHOT_S_MAX
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
-from raft_actors.cluster.caller.shutdown import SNAPSHOT_S_MAX
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import first_nodes, unexpanded_roots
 from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey

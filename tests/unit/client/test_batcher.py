@@ -317,6 +317,8 @@ class TestFindingTheLeader:
 
     def test_a_leader_that_has_just_answered_is_slow_although_the_followers_answer_sooner(self) -> None:
         rig = Rig().connected()
+        rig.submit()
+        rig.pump()  # the leader answers
         rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
         rig.submit()
         rig.pass_time(1_000)
