@@ -59,7 +59,7 @@ class SnapshotDownload:
 
     def arrived(self, slice_: Slice, data: memoryview) -> Iterator[memoryview]:
         """Returns the slice's chunks, each checked as it is taken. Call `advance` after the last one."""
-        self._mode.arrived()
+        self._mode.arrived(is_full_size=slice_.size == RESTORE_SLICE_BYTES)
         if slice_.offset != self._offset:
             raise SnapshotFailed(
                 f"this member's server asked for its snapshot at offset {self._offset}, but received offset "

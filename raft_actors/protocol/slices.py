@@ -75,7 +75,7 @@ class SliceRequest:
 
 INLINE_RUN: Final = 16
 """Slices to request inline after a lost reference, before trying a reference again. Doubles with each loss, until
-a reference arrives."""
+a large slice arrives."""
 
 
 class SliceTransferMode:
@@ -99,12 +99,12 @@ class SliceTransferMode:
         """Returns the size to request: `bytes_max`, capped for an inline slice."""
         return bytes_max if self.by_reference else min(bytes_max, INLINE_BYTES_MAX)
 
-    def arrived(self) -> None:
-        """Record that a slice arrived, by reference or inline."""
-        if self.by_reference:
-            self._next_inline_run = INLINE_RUN
-        else:
+    def arrived(self, *, is_full_size: bool) -> None:
+        """Record that a slice arrived. The short rest of a lost slice does not show that a whole one gets through."""
+        if not self.by_reference:
             self._inline_left -= 1
+        elif is_full_size:
+            self._next_inline_run = INLINE_RUN
 
     def lost(self) -> None:
         """Record a lost slice: request the next few inline, then try a reference again."""

@@ -147,19 +147,19 @@ class Job:
         if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):
             return "a slice does not match its header"
         self.received, self.is_complete = slice_.end_offset, slice_.ends
-        self._adapt_to_answer(now_ms)
+        self._adapt_to_answer(slice_.size, now_ms)
         self._asked_ms, self._progress_ms, self._request_count = None, now_ms, 0
         self.unwritten += 1
         self._ports.file(StoreSlice(job=self.number, meta=self.meta, slice_=slice_, data=data))
         self.ask(now_ms)
         return None
 
-    def _adapt_to_answer(self, now_ms: int) -> None:
+    def _adapt_to_answer(self, size_bytes: int, now_ms: int) -> None:
         """Choose the mode and the timeout of the next request."""
-        was_inline = not self._mode.by_reference
-        self._mode.arrived()
-        if self.source is None or (was_inline and self._mode.by_reference):
-            self._timeout_ms = self._timeout_ms_max  # no earlier slice says how long the next one takes
+        bytes_max = self._config.snapshot_slice_bytes_max
+        self._mode.arrived(is_full_size=size_bytes == bytes_max)
+        if self.source is None or size_bytes != self._mode.bytes_max(bytes_max):
+            self._timeout_ms = self._timeout_ms_max  # only a slice of the same size says how long the next one takes
         elif self._request_count == 1 and self._asked_ms is not None:  # else the answer may be an earlier request's
             self._timeout_ms = min(max(ASK_AGAIN_MS, TIMEOUT_FACTOR * (now_ms - self._asked_ms)), self._timeout_ms_max)
 

@@ -64,7 +64,7 @@ def _join(size_mib: int, fault: Callable[[faults.Faults], AbstractContextManager
         "fetch_s": fetched[-1]["ms"] / 1000,
         "fetched_mib": fetched[-1]["bytes"] // MIB,
         "operations": len(run.ops),
-        "verdict": analysis.check_run(run).verdict.name,
+        "verdict": analysis.check_run(run).judgement.name,
     }
 
 

@@ -283,14 +283,14 @@ class TestLostSlices:
         assert [order.slice_.size for order in bench.stores] == [70_000]
         assert bench.slice_requests[-1] == (70_000, False)
 
-    def test_a_reference_that_arrives_ends_the_doubling_of_the_inline_runs(self) -> None:
+    def test_a_large_slice_that_arrives_ends_the_doubling_of_the_inline_runs(self) -> None:
         bench = Bench().taking()
         for _ in range(3):
             bench.lose_slice().poll(ASK_AGAIN_MS)
             for _ in range(INLINE_RUN):
                 bench.deliver_slice().written()
             assert bench.slice_requests[-1][1]
-            bench.deliver_slice().written()
+            bench.deliver_slice(CONFIG.snapshot_slice_bytes_max).written()
 
 
 class TestLostCalls:
@@ -299,11 +299,11 @@ class TestLostCalls:
     LAST = EntryId(1, 20)
 
     def test_an_unusually_slow_request_is_repeated_and_only_the_longest_timeout_makes_it_inline(self) -> None:
-        bench = Bench().fetching().poll(20).deliver_slice(last=self.LAST).written()
+        bench = Bench().fetching().poll(20).deliver_slice(CONFIG.snapshot_slice_bytes_max, last=self.LAST).written()
         for timeout_ms in (200, 400, 800, 1600, 2000):
             count = len(bench.slice_requests)
             assert len(bench.poll(timeout_ms - 1).slice_requests) == count
-            assert bench.poll(1).slice_requests[count:] == [(10, timeout_ms < 2000)]
+            assert bench.poll(1).slice_requests[count:] == [(CONFIG.snapshot_slice_bytes_max, timeout_ms < 2000)]
 
     def test_on_a_narrow_link_no_large_slice_is_requested_twice_and_they_become_rarer(self) -> None:
         bench = Bench().fetching()
@@ -311,8 +311,9 @@ class TestLostCalls:
             count = len(bench.slice_requests)
             bench.poll(2 * DEADLINE_MS - 1).poll(1)
             for _ in range(run):
-                bench.poll(25).deliver_slice(last=self.LAST).written()
-            assert [by_reference for _, by_reference in bench.slice_requests[count:]] == [False] * run + [True]
+                bench.poll(25).deliver_slice(INLINE_BYTES_MAX, last=self.LAST).written()
+            bench.poll(50).deliver_slice(70_000, last=self.LAST).written()  # the rest of the slice that was too large
+            assert [by_reference for _, by_reference in bench.slice_requests[count:]] == [False] * run + [True] * 2
 
     @pytest.mark.parametrize("after_ms", [0, 2 * DEADLINE_MS])
     def test_a_failed_call_is_repeated_by_reference_even_if_it_had_timed_out(self, after_ms: int) -> None:
