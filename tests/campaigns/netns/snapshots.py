@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,7 +33,7 @@ def main(address: str, prefix: str, directory: Path) -> dict[str, Any]:
     network = Network(SIZE, prefix=prefix)
     trials = {
         "48 MiB over 20 Mbit/s": (48, lambda _: network.narrowed(NEW, 20)),
-        "256 MiB, 10 % of all calls dropped": (256, lambda inject: inject.drop(request=0.1, reply=0.1)),
+        "256 MiB, 10 % of all calls dropped": (256, lambda inject: nullcontext(inject.drop(request=0.1, reply=0.1))),
     }
     return {"rows": [{"trial": title} | _join(*trial, directory / f"{trial[0]}") for title, trial in trials.items()]}
 

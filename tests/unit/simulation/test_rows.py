@@ -19,6 +19,7 @@ from raft_actors import RaftConfig, analysis, kv, simulate
 from raft_actors.analysis.__main__ import main
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.analysis.stats.gaps import gaps_of_run
+from raft_actors.errors import PeerFailed
 from raft_actors.faults import Faults
 from raft_actors.kv.cli.bench_results import PLOTTED
 from tests.support.analysis.runs import points_of
@@ -232,7 +233,7 @@ class TestReport:
         assert sum(bool(re.fullmatch(r"[\d.]+ kB\n[\d.]+ ms", each.get_text())) for each in axes.texts) == how.sum()
 
     def test_a_stopped_member_comes_first(self, tmp_path: Path) -> None:
-        with simulate(record_dir=str(tmp_path), state_machine=Journal) as sim:
+        with pytest.raises(PeerFailed), simulate(record_dir=str(tmp_path), state_machine=Journal) as sim:  # noqa: PT012
             stopped_s = sim.now_s
             sim._world.failed(sim._world.members[1], "its state has diverged")
             sim.connect().submit(b"command")
