@@ -260,7 +260,11 @@ class FileStorage:
         except OSError:
             return
         # A newer snapshot will do: it may have been written because the file of this one was lost.
-        assert to <= max(snapshots, default=0), f"compaction to {to}, and the snapshots are {list(snapshots)}"
+        if to > max(snapshots, default=0):
+            writer = self._writer  # read before `_covered`, which the snapshot thread changes first
+            written = writer.index if writer is not None and writer.committed else self._covered
+            assert to <= written, f"compaction to {to}, and the newest snapshot is that of {written}"
+            return  # the file was deleted: keep the log, and the member, whose memory may be the last copy of the state
         self._remove_segments(to)
         for name in snapshots.values():
             if name.index < to:

@@ -59,7 +59,7 @@ def delete_files(data_dir: str, pattern: str) -> None:
     files = list(Path(data_dir).glob(pattern))
     assert files
     for file in files:
-        file.unlink()
+        file.unlink(missing_ok=True)  # a compaction may have been faster
 
 
 def save_twice(group: str, member_id: int) -> None:

@@ -318,6 +318,20 @@ class TestDeletingFiles:
         changes = [call for call in files.calls if call.startswith(("unlink", "create", "link"))]
         assert changes[0].endswith(".snap.new")
 
+    def test_a_compaction_keeps_the_log_if_its_snapshot_has_been_deleted(self, tmp_path):
+        path = tmp_path / "group" / "0"
+        storage = FileStorage.open(str(path), group=GROUP, member_id=MEMBER, segment_bytes_max=1)
+        storage.write_genesis(GENESIS)
+        for index in range(1, 6):
+            storage.write([append(command(1, index))])
+        take_snapshot(storage, 1, 3)
+        next(path.glob("*.snap")).unlink()
+        storage.compact(LogIndex(3))
+        storage.close()
+        storage = FileStorage.open(str(path), group=GROUP, member_id=MEMBER, segment_bytes_max=1)
+        assert len(storage.recovered.entries) == 5
+        storage.close()
+
     def test_starts_that_fail_leave_no_names_behind(self):
         files = FaultyFiles()
         take_snapshot(with_entries(files, 5), 1, 3)
