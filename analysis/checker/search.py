@@ -395,22 +395,24 @@ def _first_to_try(
     events: _Events, calls: Sequence[Call], harmless: Sequence[bool], model: KeyModel, state: State
 ) -> int:
     """Returns the position of a harmless candidate that fits without changing the state, else of the first one."""
-    first = position = events.following[0]
-    while (number := events.call[position]) >= 0:
+    for position, number in _candidates(events):
         if harmless[number] and model.step(state, calls[number]) == state:
             return position
-        position = events.following[position]
-    return first
+    return events.following[0]
 
 
 def _most_urgent(events: _Events, calls: Sequence[Call], blind: Sequence[bool]) -> int:
     """Returns the number of the blind delete that returns first, among the candidates. There must be one."""
-    numbers, position = [], events.following[0]
-    while (number := events.call[position]) >= 0:
-        if blind[number]:
-            numbers.append(number)
-        position = events.following[position]
+    numbers = (number for _, number in _candidates(events) if blind[number])
     return min(numbers, key=lambda number: _return_of(calls[number]))
+
+
+def _candidates(events: _Events) -> Iterable[tuple[int, int]]:
+    """Yields the position and the number of each call that may go next."""
+    position = events.following[0]
+    while (number := events.call[position]) >= 0:
+        yield position, number
+        position = events.following[position]
 
 
 def _is_blind(call: Call) -> bool:

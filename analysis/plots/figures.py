@@ -132,7 +132,7 @@ class _SimulationMark(Text):
 def overview(run: Run) -> Figure:
     """Returns a figure of three stacked plots: operations per second, latencies, and the members' roles.
 
-    A store of one member has a plot of roles only if it has taken a snapshot.
+    The third plot also shows the snapshots. It is left out if the run has only one member and no snapshot.
 
     Args:
         run: A run, from `load_run`.

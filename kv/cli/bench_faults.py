@@ -275,8 +275,8 @@ class Chaos:
                 clients = [stack.enter_context(backend.connect(each, setup.timeout_s)) for each in (WRITER, READER)]
                 wait_until_whole(backend, setup.members)
             checks = []
-            for reads, client in enumerate(clients):
-                calls = load(reads, keys, setup.value_bytes, self.rate / 2, 2 * setup.seed + reads)
+            for read_share, client in zip((0, 1), clients, strict=True):
+                calls = load(read_share, keys, setup.value_bytes, self.rate / 2, 2 * setup.seed + read_share)
                 sending = send_when_due(client, takewhile(lambda _: not is_over, calls), backend.now_s)
                 checks.append(stack.enter_context(backend.in_background(sending)))
             try:

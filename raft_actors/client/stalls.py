@@ -22,7 +22,10 @@ CHECK_S: Final = 1.0
 
 
 class StallWatch:
-    """Watches the awaited operations of one group client. Each event loop's thread changes only its own set."""
+    """Times out the operations that coroutines await, if the sender thread has stalled.
+
+    Each event loop has its own set of operations, which only that loop's thread changes. So no lock is needed.
+    """
 
     def __init__(self, runtime: ClientRuntime) -> None:
         self._runtime = runtime

@@ -17,7 +17,7 @@ from raft_actors.faults.model.rules import ROLES, Node, Rule, check_node, check_
 from raft_actors.faults.validation import MILLISECONDS, check_kill, check_scope, process_names
 
 WAITING_MAX: Final = 10_000
-"""The most listed faults of one injector that have not ended."""
+"""The maximum number of faults from `Faults.play` that may be scheduled or active at a time."""
 EXAMPLE: Final = '(0.5, 7, "isolate", "leader", {"held": True})'
 _ANY_MEMBERS: Final[Mapping[Node, int]] = {"leader": -1, "follower": -2}
 """Stands in for the roles while a list is checked."""

@@ -27,7 +27,8 @@ class Subscriber:
     seen_tick: int
     """The tick at which the process last showed that it is alive."""
     stream: int
-    """Numbers the subscribers of one node, so that each client of a label, and each restart, draws its own faults."""
+    """Part of this subscriber's random seed. Without it, all clients with one label would lose the same calls, and so
+    would a member after each restart."""
     ended: dict[int, bool] = field(default_factory=dict)
     """By number: held messages to deliver (True) or drop (False). Each stays until the process stops reporting it."""
 

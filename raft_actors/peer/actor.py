@@ -125,7 +125,7 @@ class RayPeer(Peer):
     def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
         """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
 
-        Calls that overlap may be appended in any order, even those of one caller.
+        The commands of concurrent calls may be appended in any order, even if one caller has made the calls.
 
         Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
         """

@@ -175,22 +175,24 @@ class TestPeerMethods:
     def test_waiting_calls_of_start_and_verify_authority_do_not_starve_the_others(
         self, group: raft_actors.Group, tmp_path: Path
     ) -> None:
-        def hold_calls(peer: Any, gate: Path = tmp_path / "open", patience_s: float = 2 * PATIENCE_S) -> None:
-            def held(*_: object) -> NotLeader:
-                until_s = time.monotonic() + patience_s
-                while not gate.exists() and time.monotonic() < until_s:
+        release_file = tmp_path / "release"
+
+        def block_calls(peer: Any, release_file: Path = release_file, timeout_s: float = 2 * PATIENCE_S) -> None:
+            def blocked(*_: object) -> NotLeader:
+                until_s = time.monotonic() + timeout_s
+                while not release_file.exists() and time.monotonic() < until_s:
                     time.sleep(0.01)
                 return NotLeader(leader=None)
 
-            peer.propose = peer.read = held
+            peer.propose = peer.read = blocked
 
         peer = group.peers[0]
-        ray.get(peer.__ray_call__.remote(hold_calls), timeout=PATIENCE_S)
+        ray.get(peer.__ray_call__.remote(block_calls), timeout=PATIENCE_S)
         waiting = [ref for _ in range(5) for ref in (peer.start.remote(b"held"), peer.verify_authority.remote())]
         try:
             ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
         finally:
-            (tmp_path / "open").touch()
+            release_file.touch()
             ray.get(waiting, timeout=PATIENCE_S)
             ray.get(peer.__ray_call__.remote(lambda it: [delattr(it, name) for name in ("propose", "read")]))
 
