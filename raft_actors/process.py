@@ -8,7 +8,6 @@ garbage collector tuning; returning freed memory to the system; closing sockets 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import logging
 import os
@@ -46,20 +45,6 @@ KEPT_S: Final = 60.0
 def switch_threads_often() -> None:
     """Lets a thread that has received a message run soon, although another thread of this process is busy."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-
-
-_this_thread: Final = threading.local()
-
-
-def keep_thread_state() -> None:
-    """Keep Python's state of the calling thread until the process ends, although native code has created the thread.
-
-    Python builds such a thread's state and stack anew for each callback, and frees them afterwards. In Ray's thread
-    that completes calls, this costs 4 % of a lone write (findings/ray-callbacks-forget-thread-locals.sh). Python frees
-    the state only when each `PyGILState_Ensure` has had its release, so one call without a release keeps the state.
-    """
-    if not hasattr(_this_thread, "gil_state"):
-        _this_thread.gil_state = ctypes.pythonapi.PyGILState_Ensure()
 
 
 def niceness() -> int:

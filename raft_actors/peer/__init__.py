@@ -1,7 +1,18 @@
 """The peer: the Ray actor that runs Raft for one member, by connecting the pure core to disk, network and timers.
 
-From the outside in: actor.py is the Ray actor, peer.py its lifecycle, runtime.py starts the threads of daemons/, and
-engine.py is the single-threaded logic that calls raft_actors/core. The other folders each hold one duty of the engine.
+Read it from top to bottom. A file imports only from the lines below its own, and `make lint` checks that.
+
+    actor.py              the Ray actor, with Raft's three calls
+    node_environment.py   what it opens on a real node: its data directory, and its calls to other peers (transport.py)
+    listener.py           the socket on which its server attaches
+    peer.py               `Peer`: the lifecycle, from opening the directory to the shutdown
+    status.py, upload/    what a peer reports about itself; the thread that uploads the archive
+    runtime.py            starts and stops the daemons, and passes other threads' calls to them
+    effect_runner.py      fills the daemons' queues; slice_server.py reads snapshot files for other processes
+    daemons/              the threads, one file for each
+    engine.py             the single-threaded logic that steps raft_actors/core
+    environment.py        the interfaces through which the engine and `Peer` do I/O
+    all other files       helpers with one duty each, such as replication/window.py, which times the calls out
 
 Processes of different releases exchange pickles that name actor.py, environment.py, membership.py, replays.py and
 snapshots/__init__.py, so the classes in those files must not move.

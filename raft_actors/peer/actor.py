@@ -33,10 +33,10 @@ from raft_actors.network.actors import detached
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
-from raft_actors.peer.delivery.listener import ServerListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.event_journal import PeerEvent
+from raft_actors.peer.listener import ServerListener
 from raft_actors.peer.node_environment import NodeEnvironment
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import OwnRow, PeerDescription, ProcessRow

@@ -19,7 +19,7 @@ from raft_actors.failures import Failures
 from raft_actors.faults.model.wire import subscribe
 from raft_actors.network.actors import DIRECT, was_restarted
 from raft_actors.peer.environment import PeerOptions, Transport
-from raft_actors.peer.replication.transport import RayTransport
+from raft_actors.peer.transport import RayTransport
 from raft_actors.preflight import require_calls
 from raft_actors.process import end_process
 from raft_actors.protocol import application_messages

@@ -82,7 +82,7 @@ from raft_actors.storage.interface import Storage
 from raft_actors.storage.wal import FileStorage
 
 if TYPE_CHECKING:
-    from raft_actors.peer.daemons.upload import UploadDaemon
+    from raft_actors.peer.upload.daemon import UploadDaemon
 
 LOCK_RETRY_S: Final = (0.05, 0.3)
 """First and longest wait between attempts to lock the directory: a zombie of a dead raylet holds it for seconds."""
@@ -296,7 +296,7 @@ class Peer:
         self._enter(PeerState.RUNNING)
         self.runtime.start()
         if archive is not None:
-            from raft_actors.peer.daemons.upload import UploadDaemon  # noqa: PLC0415 - it loads the code of the archive
+            from raft_actors.peer.upload.daemon import UploadDaemon  # noqa: PLC0415 - it loads the code of the archive
 
             archive = replace(archive, earlier_starts=self._earlier_starts)
             self._uploads = UploadDaemon(self.runtime, storage, archive, self._environment, was_pending=is_pending)

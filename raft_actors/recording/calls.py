@@ -1,6 +1,6 @@
 """Records the duration and outcome of each RPC, if the group was started with `record_dir`.
 
-Raft peers (peer/replication/transport.py) and clients (client/ray_servers.py) wrap their calls with `CallRecords`. Each
+Raft peers (peer/transport.py) and clients (client/ray_servers.py) wrap their calls with `CallRecords`. Each
 call becomes a row of the table `rpcs` (schema.py).
 
 A call that a fault drops fails only seconds later, when the run may be over. So its row is written at the drop, with

@@ -49,7 +49,7 @@ PURE = (
     "raft_actors/application/*",
     *(
         f"raft_actors/peer/{name}.py"
-        for name in ("delivery/attachment", "disk/schedule", "snapshots/slice_server", "replication/timers")
+        for name in ("daemons/attachment", "disk/schedule", "slice_server", "replication/timers")
     ),
     "kv/server/*",
     "kv/protocol/commands.py",

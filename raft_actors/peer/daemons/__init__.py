@@ -8,7 +8,7 @@
     "snapshot"           writes the snapshot files
     "disk"               writes the log
     "engine"             steps the Raft core with what the others report, and fills their queues (queues.py)
-    "upload"             uploads the archive, if the group has one
 
-The first six are named after those of Ruaft, the Rust library that this project re-creates.
+The first six are named after those of Ruaft, the Rust library that this project re-creates. A group with an archive has
+one more thread, whose failure does not stop the member (peer/upload).
 """

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from raft_actors.clock import TimedQueue, Wakeup
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.network.pending import Waits
-from raft_actors.peer.delivery.attachment import ServerAttachment
+from raft_actors.peer.daemons.attachment import ServerAttachment
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots.files import FileOrder
 

@@ -1,1 +1,1 @@
-"""The peer's side of the socket to its server: proposals come in, committed entries go out, state hashes return."""
+"""What the engine exchanges with its server: committed entries go out, and state hashes return. No I/O."""

@@ -1,1 +1,1 @@
-"""What replication and elections need besides the core: calls to other peers, their flow control, and timers."""
+"""What replication and elections need besides the core: limits and timeouts of calls, and timers. No I/O."""

@@ -16,13 +16,13 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.peer.actor import DRAIN_S
-from raft_actors.peer.archiving.control import SupersededNotice
-from raft_actors.peer.archiving.uploads import Uploads
+from raft_actors.peer.archive_control import SupersededNotice
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.replication.leadership import INTERNAL_REQUEST_ID
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.status import PeerState
+from raft_actors.peer.upload.steps import Uploads
 from raft_actors.protocol.application_messages import ArchiveState, ProposeAnswer, ReadAt
 from raft_actors.protocol.entries import decode_genesis, encode_configuration, encode_genesis
 from raft_actors.protocol.peer_messages import decode_join

@@ -16,7 +16,7 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
-from raft_actors.peer.archiving.control import (
+from raft_actors.peer.archive_control import (
     BACKLOG_BYTES,
     FINISH_MS,
     SLOW_MS,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import get_type_hints
 
-from raft_actors.peer.archiving.control import ArchiveRow
+from raft_actors.peer.archive_control import ArchiveRow
 from raft_actors.peer.status import PeerDescription, PeerRow
 from tests.unit.peer.node import QUICK, Begin, Node, genesis, wait_for_state
 

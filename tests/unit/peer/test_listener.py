@@ -19,10 +19,10 @@ import pytest
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, Term, WriteClass
 from raft_actors.failures import Failures
-from raft_actors.peer.delivery import listener as listener_module
+from raft_actors.peer import listener as listener_module
 from raft_actors.peer.delivery.feed import ApplyCall
-from raft_actors.peer.delivery.listener import ServerConnection, ServerListener
 from raft_actors.peer.environment import LinkToServer
+from raft_actors.peer.listener import ServerConnection, ServerListener
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import (
     Applied,

@@ -16,9 +16,9 @@ import raft_actors.network.actors
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, FRAGMENT_BYTES
+from raft_actors.peer import transport
 from raft_actors.peer.environment import Fetched, SliceLost
-from raft_actors.peer.replication import transport
-from raft_actors.peer.replication.transport import RayTransport, _slice_answered
+from raft_actors.peer.transport import RayTransport, _slice_answered
 from raft_actors.protocol.slices import SLICE, describe
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder

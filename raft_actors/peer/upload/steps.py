@@ -1,6 +1,6 @@
 """Connects a Raft peer to the `Uploader`, which copies the committed log and snapshots to the archive's bucket.
 
-The upload thread (daemons/upload.py) calls `Uploads.step` in a loop. Each step asks control.py what to upload (an
+The upload thread (daemon.py) calls `Uploads.step` in a loop. Each step asks archive_control.py what to upload (an
 *order*), runs the uploader, and reports the progress back. `CommittedLog` lets the uploader read the log. Both touch
 the Raft state only on the engine thread.
 """
@@ -24,7 +24,7 @@ from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import RaftActorsError, SnapshotFailed, SnapshotGone, StorageError
 from raft_actors.failures import describe
-from raft_actors.peer.archiving.control import UploadOrder, UploadProgress
+from raft_actors.peer.archive_control import UploadOrder, UploadProgress
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.replication.leadership import INTERNAL_REQUEST_ID
 from raft_actors.peer.snapshots.manager import RETRY_MS

@@ -22,7 +22,6 @@ from raft_actors.network.actors import ACTOR_ENDED, Wire, call_with_bytes, find_
 from raft_actors.network.lookups import Lookups
 from raft_actors.network.names import peer_name
 from raft_actors.peer.environment import Done, Fetched, SliceLost
-from raft_actors.process import keep_thread_state
 from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallRecords
 
@@ -99,7 +98,17 @@ class RayTransport:
         **recorded: int | None,
     ) -> None:
         """Start a call that ends in `answered` or `lost`. These callbacks can run in the process's single Ray
-        completion thread, so they may only put into a queue."""
+        completion thread, so they may only put into a queue.
+
+        A Ray call has no timeout, and one to a frozen peer never ends. So nothing waits here, and each caller has its
+        own bound:
+
+        - Raft's requests: `CallWindow.take_overdue` (replication/window.py) fails them after
+          `RaftConfig.rpc_deadline_ms`, by default 1 s. The same window limits how many are open.
+        - A snapshot's slices: snapshots/job.py asks again, and gives up after `STALL_TIMEOUT_MS` without progress.
+        - Invitations and questions about the archive: one of a kind is open for each member.
+        - `hello` and state hashes: nobody waits for their answers.
+        """
         handle = self._handles.get(to)
         if handle is None:
             self._look_up_again(to, None)
@@ -107,7 +116,6 @@ class RayTransport:
             return
 
         def ended(future: Future[Any]) -> None:
-            keep_thread_state()
             error = future.exception()
             if error is None:
                 answered(future.result())

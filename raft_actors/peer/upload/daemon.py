@@ -1,7 +1,7 @@
 """The thread that uploads a group's archive, and the calls that wait for it.
 
 The *archive* is the bucket to which the leader uploads its log and snapshots. Each Raft peer of such a group has this
-thread, which runs `Uploads.step` (archiving/uploads.py) in a loop. A shutdown waits for it in `end`, and a node's drain
+thread, which runs `Uploads.step` (steps.py) in a loop. A shutdown waits for it in `end`, and a node's drain
 in `drain`.
 
 Unlike the peer's other threads, this thread is never joined, because a call to the bucket may take a minute. Its
@@ -26,12 +26,12 @@ from typing import Final, TypeVar
 from raft_actors.archive.bucket import complete
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import FlushFailed, StorageError, Superseded
-from raft_actors.peer.archiving.control import SUPERSEDED_NOTICE
-from raft_actors.peer.archiving.uploads import Uploads
+from raft_actors.peer.archive_control import SUPERSEDED_NOTICE
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Environment
 from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS
 from raft_actors.peer.runtime import Runtime
+from raft_actors.peer.upload.steps import Uploads
 from raft_actors.protocol.application_messages import ReadAt
 from raft_actors.protocol.codec import Malformed
 from raft_actors.storage.interface import Storage
@@ -113,7 +113,7 @@ class UploadDaemon:
         """Record a clean shutdown in the archive, if this peer leads. Returns whether that was done.
 
         Writes are rejected for `closed_s`. Once a majority has confirmed the leadership, the whole log is uploaded
-        (archiving/control.py lists the steps). The call ends in one of four ways:
+        (archive_control.py lists the steps). The call ends in one of four ways:
 
             True           the archive records the clean shutdown
             False          this peer is not the confirmed leader, steps down, or stops; or the shutdown is interrupted

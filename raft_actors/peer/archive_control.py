@@ -3,7 +3,7 @@
 The *archive* is the bucket to which the leader uploads its committed log and snapshots. The uploads since the group's
 start are a *generation*. An entry is *flushed* once it is in the archive.
 
-`ArchiveControl` does no I/O. The peer's engine calls it, and the upload thread (uploads.py) works in *steps*: it takes
+`ArchiveControl` does no I/O. The peer's engine calls it, and the upload thread (upload/) works in *steps*: it takes
 an `UploadOrder` from `begin_step`, talks to the bucket, and reports to `stepped`. Steps run from the election on, and
 after stepping down until the committed entries are flushed, for at most `FINISH_MS`.
 
