@@ -122,6 +122,7 @@ def _connection() -> str | None:
         return _worker_connection
     if ray_internals.is_ray_client():  # Ray would return the client's context, which `runtime_context` must not keep
         return None
+    guard_ray_shutdown()
     context = runtime_context()
     try:
         name = f"{context.get_session_name()} {context.get_worker_id()}"
@@ -130,6 +131,13 @@ def _connection() -> str | None:
     if ray_internals.is_worker_process():
         _worker_connection = name
     return name
+
+
+@cache
+def guard_ray_shutdown() -> None:
+    """Make `ray.shutdown()` wait for this package's threads (disconnecting.py). This changes a function of Ray, so it
+    happens at the first use of a cluster, and not at an import."""
+    ray_internals.wrap_disconnect(around_disconnect())
 
 
 def this_node_id() -> str:
@@ -277,7 +285,6 @@ def _forked() -> None:
 
 
 os.register_at_fork(after_in_child=_forked)
-ray_internals.wrap_disconnect(around_disconnect())
 
 
 # -- calls that may stay unanswered -----------------------------------------------------------------------------------

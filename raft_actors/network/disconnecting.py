@@ -1,8 +1,8 @@
 """Keeps this package's threads away from Ray while `ray.shutdown()` runs, which it also does at exit.
 
 Ray ends the process with exit code 1 if any thread uses it during its shutdown. Even dropping an `ObjectRef` counts,
-and a thread that has just checked the connection may be interrupted before its call. So `around_disconnect` takes three
-steps before Ray disconnects:
+and a thread that has just checked the connection may be interrupted before its call. So once a process has used a
+cluster, `around_disconnect` takes three steps before Ray disconnects:
 
 1. Run the hooks of `before_disconnect`, which still have Ray. They drop references and end threads.
 2. Make `connection()` return None (actors.py).

@@ -1,6 +1,6 @@
 """A background thread that resolves actor names to handles, and retries while an actor is missing.
 
-Raft peers use one to find each other (peer/replication/transport.py), and clients to find the servers
+Raft peers use one to find each other (peer/transport.py), and clients to find the servers
 (client/ray_servers.py).
 
 A look-up goes through Ray's head and hangs while that is down; calls by a known handle still work. So look-ups have a

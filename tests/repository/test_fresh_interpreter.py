@@ -112,6 +112,35 @@ def test_a_users_own_modules_of_our_folders_names_are_left_alone(ours: Sources, 
     assert done.stdout == "1 OperationError\n", done.stderr
 
 
+RAYS_CALLABLES = """
+import ray
+from importlib import import_module
+def callables():
+    modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == "ray"]
+    classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
+    holders = [*modules, *(each for each in classes if each.__module__.startswith("ray"))]
+    return {(holder, name): each for holder in holders for name, each in vars(holder).items() if callable(each)}
+before = callables()
+def print_changed():
+    print(*(name for (holder, name), each in before.items() if vars(holder)[name] is not each), sep=",")
+"""
+
+
+@pytest.mark.long
+def test_no_import_changes_ray_and_the_first_use_of_a_cluster_does(ours: Sources) -> None:
+    modules = [file.module for file in ours.files if not file.module.endswith(("__main__", NEEDS_SERVE))]
+    done = run(
+        f"{RAYS_CALLABLES}\nfor name in {modules!r}: import_module(name)\n"
+        "from unittest import mock\n"
+        "from raft_actors.network import actors\n"
+        "assert actors.connection() is None\n"
+        "print_changed()\n"
+        "with mock.patch('ray.is_initialized'), mock.patch.object(actors, 'runtime_context'): actors.connection()\n"
+        "print_changed()"
+    )
+    assert done.stdout.splitlines() == ["", "disconnect"], done.stderr
+
+
 def test_kv_types_does_not_hide_the_standard_module_from_a_python_started_in_its_folder() -> None:
     code = "import sys; assert 'types' not in sys.modules; import typing, types; print(types.SimpleNamespace(a=1))"
     done = subprocess.run(

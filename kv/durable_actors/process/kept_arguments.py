@@ -20,7 +20,7 @@ import ray
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import connection, head_timeout
+from raft_actors.network.actors import connection, guard_ray_shutdown, head_timeout
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 
 POLL_S: Final = 2.0
@@ -71,6 +71,7 @@ def has_reference(values: Iterable[Any]) -> bool:
 def keep(handle: Any, references: list[Any]) -> None:
     """Holds the references until the creator has dropped this handle and Ray reports the actor as dead. Dropping the
     handle is not enough, because a copy of the handle in another process may keep the actor alive."""
+    guard_ray_shutdown()  # the creator may not have used a store yet
     actor_id = ray_internals.actor_id_of(handle)
     kept = _Kept(weakref.ref(handle), references)
     with _LOCK:

@@ -18,6 +18,7 @@ def test_a_shutdown_drops_the_kept_arguments_hides_the_connection_and_waits_for_
 ) -> None:
     monkeypatch.setattr(actors, "_connection", lambda: "a connection")
     monkeypatch.setitem(kept_arguments._KEPT, "an actor", mock.Mock())
+    actors.guard_ray_shutdown()
     shutdown = threading.Thread(target=ray._private.worker.disconnect)
     with mock.patch.object(ray._private.worker.global_worker, "set_is_connected") as disconnect:
         with disconnecting.IN_USE:
