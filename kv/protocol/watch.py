@@ -20,6 +20,9 @@ from raft_actors.protocol.rejections import AwaitingFirstSnapshot, Superseded
 
 HOLD_MS: Final = 2_000
 """Milliseconds that a server waits for a change before it answers that there was none."""
+CONFIRMED_MS: Final = HOLD_MS // 2
+"""For how long a server's confirmation that it is up to date serves all calls that end without a change. It is shorter
+than `HOLD_MS`, so the confirmation began after each of those calls had arrived."""
 
 WAIT_QUEUE: Final = b"\xff"
 """Prefix that marks a change as one to a wait queue. It is invalid UTF-8, so no client's key starts with it."""

@@ -34,6 +34,7 @@ from raft_actors.clock import Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, Superseded
 from raft_actors.kv.protocol.watch import (
+    CONFIRMED_MS,
     HOLD_MS,
     Gone,
     News,
@@ -250,6 +251,8 @@ class Hub:
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = self._runtime.now_s()
         """When a server last answered, and when the hub's thread last read the clock."""
+        self._answer_age_s = 0.0
+        """How old the confirmation behind the last answer may have been."""
         self.pending: str | None = None
         """The server's explanation if its last answer was `AwaitingFirstSnapshot`, for the reader's error message."""
 
@@ -388,6 +391,8 @@ class Hub:
     def _failed(self) -> None:
         """Asks another member, after a pause."""
         self._call = self._member_with_topics = None
+        self._answered_s -= self._answer_age_s  # the outage may have begun before that answer
+        self._answer_age_s = 0.0
         self._member_position += 1
         self._not_before_s = self._runtime.now_s() + self._backoff.next_pause()
 
@@ -424,6 +429,8 @@ class Hub:
         else:
             self._gone_count, self._abandoned_count, self._answered_s = 0, 0, self._runtime.now_s()
             self._backoff.reset()
+            was_idle = isinstance(answer, News) and not answer.changes and not call.is_fresh
+            self._answer_age_s = CONFIRMED_MS / 1000 if was_idle else 0.0
             if isinstance(answer, Gone):
                 for inbox in self._readers.at(answer.position):
                     self._dismiss(inbox, None)  # its reader joins again when it reads the gap

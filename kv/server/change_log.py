@@ -27,6 +27,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.protocol.watch import (
+    CONFIRMED_MS,
     HOLD_MS,
     Gone,
     Kind,
@@ -50,9 +51,6 @@ CHANGE_BYTES: Final = 300
 """Memory of a change beyond the bytes of its key and value."""
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 """Size limit of an answer, not counting its last change. The remaining changes come with the next answer."""
-CONFIRMED_MS: Final = HOLD_MS // 2
-"""For how long one confirmation serves all calls that end without a change. It is shorter than `HOLD_MS`, so the
-confirmation began after each of those calls had arrived."""
 TOPICS_KEPT_MS: Final = 5 * HOLD_MS
 """Milliseconds after its last call for which a server remembers the topics of a process."""
 

@@ -12,6 +12,7 @@ import pytest
 
 import raft_actors
 from raft_actors import Simulation, kv
+from raft_actors.kv.recipes.watch_hub import POLL_S
 
 
 @pytest.fixture
@@ -273,6 +274,24 @@ class TestRecipes:
         writer.put("a", 1, timeout_s=10)
         assert sim.gather(*watching) == [1] * 12
         assert sim.now_s - began_s < 6
+
+    @pytest.mark.long
+    def test_a_shared_confirmation_does_not_postpone_the_error_of_an_outage(self, sim: Simulation[kv.Client]) -> None:
+        """The outage begins just after a confirmation, so the servers answer idle watchers for almost a second more."""
+
+        async def time_of_error(store: kv.Client, delay_s: float) -> float:
+            await asyncio.sleep(delay_s)
+            async with store.aio.watch("a", silence_s=6) as changes:
+                with pytest.raises(kv.NoQuorum):
+                    await anext(changes)
+            return sim.now_s
+
+        sim.connect().put("b", 1)
+        watching = [sim.spawn(time_of_error(sim.connect(), number / 12)) for number in range(24)]
+        sim.sleep(5.4)
+        sim.faults.partition([0], [1], [2])
+        began_s = sim.now_s
+        assert max(sim.gather(*watching)) - began_s <= 6 + POLL_S
 
     def test_watches_see_a_change(self, sim: Simulation[kv.Client]) -> None:
         async def first_change() -> Any:
