@@ -235,6 +235,26 @@ def test_renewals_releases_and_acks_are_not_shed() -> None:
     assert sum(each.was_shed for each in load.endings) > 100
 
 
+@pytest.mark.parametrize("acknowledges", [False, True])
+def test_a_late_claim_is_shed_unless_it_carries_an_ack(acknowledges: bool) -> None:
+    """A claim's command has 10 s here, like the puts: the client's timeout plus `ttl_s`."""
+
+    async def work(number: int) -> None:
+        job = await jobs.claim(ttl_s=60)
+        await asyncio.sleep(18 + number / 7)
+        with suppress(kv.OperationError):
+            await jobs.claim(ack=job if acknowledges else None, timeout_s=0, ttl_s=5)
+
+    with loaded() as load:
+        sim, jobs = load.sim, load.store.aio.queue("jobs")
+        load.store.queue("jobs").put_nowait_batch(range(60))
+        workers = [sim.spawn(work(number)) for number in range(24)]
+        sim.sleep(3)
+        sim.gather(load.steady(partial(put, timeout_s=10), 20, 28), *workers)
+    was_shed = not sim.run.ops.query("op == 'claim' and status not in ('ok', 'unknown')").empty
+    assert was_shed is not acknowledges
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_overload_loss_and_a_killed_leader_leave_every_outcome_true(seed: int) -> None:
     """Each append adds its number to one of a few keys, so the values show which took effect, and in what order."""
