@@ -214,7 +214,7 @@ ASK_TIMEOUT_S: Final = 10.0
 class PeerConnector:
     """Connects to the peer's usual address, or to the one that the peer has named. Used on one event loop.
 
-    A peer whose usual address is taken listens on a random one (peer/delivery/listener.py). The question for it runs
+    A peer whose usual address is taken listens on a random one (peer/listener.py). The question for it runs
     beside the attempts to connect, so an ordinary restart never waits for Ray.
     """
 

@@ -506,14 +506,19 @@ def _row(src: Node, dst: Node, method: str, part: str, counts: _LinkCounts) -> d
 
 def _draw(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> FaultEffect:
     """Draws the outcome of a message that some rule matches."""
-    if rules.cuts:
+    if rules.cuts:  # a partition loses every message
         counts.cut += 1
         for tally in rules.cuts:
             tally.count()
         return _lost(rules.unavailable.told_ms if rules.unavailable else None, rng)
-    if drop := _first_hit(rules.drops, rng):
+    if drop := _first_hit(rules.drops, rng):  # each rule hits with its probability
         counts.dropped += 1
         return _lost(drop.told_ms, rng)
+    return _draw_deliveries(rules, counts, rng)
+
+
+def _draw_deliveries(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> FaultEffect:
+    """Draws when, and how often, a message arrives that is not lost."""
     delays = [_draw_delay_ms(rules, counts, rng)]
     if duplicate := _first_hit(rules.duplicates, rng):
         counts.duplicated += 1
