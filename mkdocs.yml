@@ -71,8 +71,6 @@ nav:
           - guide/watches.md
           - guide/rate-limits-and-settings.md
           - guide/asyncio.md
-          - guide/serve-tasks.md
-          - guide/optuna.md
           - guide/testing.md
           - guide/state-machine.md
           - guide/ruaft.md
@@ -116,7 +114,6 @@ nav:
               - reference/transactions.md
               - reference/locks.md
               - reference/queues.md
-              - reference/serve-tasks.md
           - Operations in detail:
               - reference/deployment.md
               - reference/membership.md
@@ -130,8 +127,6 @@ nav:
           - reference/api/recipes.md
           - reference/api/types.md
           - reference/api/admin.md
-          - reference/api/serve.md
-          - reference/api/optuna.md
           - reference/api/testing.md
           - reference/api/groups.md
           - reference/api/simulation.md
@@ -150,27 +145,34 @@ nav:
           - internals/test-results.md
           - Decisions: internals/adr/index.md
       - Glossary: internals/glossary.md
-  - Durable actors:
-      - Contents: durable/index.md
-      - guide/durable-actors.md
-      - tutorial.md
+  - Add-ons:
+      - Contents: addons/index.md
+      - addons/guide/durable-actors.md
+      - addons/tutorial.md
       - Complete programs:
-          - programs/batch-job.md
-          - programs/parameter-server.md
-          - programs/deduplicate.md
-          - programs/chat.md
-          - programs/transfers.md
-      - Guide:
-          - guide/durable-recipes.md
-          - guide/entities.md
-          - guide/agents.md
-          - guide/crash-tests.md
-          - operations/durable-actors.md
+          - addons/programs/batch-job.md
+          - addons/programs/parameter-server.md
+          - addons/programs/deduplicate.md
+          - addons/programs/chat.md
+          - addons/programs/transfers.md
+      - Durable actors and entities:
+          - addons/guide/durable-recipes.md
+          - addons/guide/entities.md
+          - addons/guide/agents.md
+          - addons/guide/crash-tests.md
+          - addons/operations/inspect-actors.md
+      - Serve tasks and Optuna:
+          - addons/guide/serve-tasks.md
+          - addons/guide/optuna.md
       - Reference:
-          - reference/durable-contract.md
-          - reference/durable-actors.md
-          - Python API: reference/api/durable-actors.md
+          - addons/reference/durable-contract.md
+          - addons/reference/durable-actors-in-detail.md
+          - addons/reference/serve-tasks-in-detail.md
+      - Python API:
+          - reference/api/durable-actors.md
+          - reference/api/serve.md
+          - reference/api/optuna.md
       - Internals:
           - internals/design/durable-actors.md
           - internals/design/entities.md
-      - Glossary: durable/glossary.md
+      - Glossary: addons/glossary.md

@@ -88,7 +88,7 @@ class TestEveryDocument:
         assert not [line for line in lines if len(line) > CODE_CHARACTERS_MAX]
 
 
-@pytest.mark.parametrize("book", ["Raft and the store", "Durable actors"])
+@pytest.mark.parametrize("book", ["Raft and the store", "Add-ons"])
 def test_the_index_of_a_book_lists_all_its_pages(book: str) -> None:
     """`make docs` fails if a page is missing from the navigation."""
     index, *pages = pages_of(section_of_the_site(book))

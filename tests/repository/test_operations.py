@@ -12,8 +12,7 @@ import pytest
 from raft_actors.kv.cli.main import cli
 from tests.support.repository.blocks import DOCS, blocks
 
-OPERATIONS = DOCS / "operations"
-PAGES = sorted(OPERATIONS.glob("*.md"))
+PAGES = sorted(DOCS.glob("**/operations/*.md"))
 
 
 def parse(words: list[str]) -> None:

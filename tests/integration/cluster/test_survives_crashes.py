@@ -21,7 +21,7 @@ from raft_actors.network.actors import actor_names
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 from tests.support.kv import crash_subjects as subjects
 from tests.support.kv.crash_subjects import three_steps
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.repository.blocks import ADDONS, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -186,7 +186,7 @@ class TestOutsideCI:
 @pytest.mark.parametrize(("test", "import_mode"), [("tracker", "prepend"), ("sampler", "importlib")])
 def test_the_guide_prints_what_it_says(test: str, import_mode: str, tmp_path: Path) -> None:
     """This pytest starts a Ray of its own, whose workers do not have the test's folder on their path."""
-    page = DOCS / "guide" / "crash-tests.md"
+    page = ADDONS / "guide" / "crash-tests.md"
     (tmp_path / "checks").mkdir()
     (tmp_path / "checks" / "test_crashes.py").write_text(blocks(page, "python"))
     command = [sys.executable, "-m", "pytest", "-s", "-k", f"test_{test}", f"--import-mode={import_mode}", "checks"]

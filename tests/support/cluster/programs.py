@@ -1,4 +1,4 @@
-"""Runs the programs of docs/programs as their pages say, and lets a test kill a program between two printed lines.
+"""Runs the programs of docs/addons/programs as their pages say, and lets a test kill one between two printed lines.
 
 The programs have no hook for tests. Their `print` is replaced by one that waits until the test asks for the line. So a
 program works on while the test kills something, but on no machine does it get further than its next line.

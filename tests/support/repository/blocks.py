@@ -8,8 +8,10 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 README = DOCS.parent / "README.md"
 """Its first program is a simulation. The other blocks form one program, which runs on Ray."""
-GUIDE = sorted((DOCS / "guide").glob("*.md"))
-SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
+ADDONS = DOCS / "addons"
+GUIDE = sorted(DOCS.glob("**/guide/*.md"), key=lambda page: page.name)
+"""The guides of the store and of the add-ons."""
+SERVE_PAGE = ADDONS / "guide" / "serve-tasks.md"
 RUN_ELSEWHERE = (
     "analysing-a-run.md",
     "testing.md",
@@ -28,7 +30,7 @@ PAGES_ON_RAY = [
     *(page for page in GUIDE if page.name not in RUN_ELSEWHERE),
 ]
 PROGRAM_PAGES = {
-    DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted((DOCS / "programs").glob("*.md"))
+    DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted(ADDONS.glob("programs/*.md"))
 }
 """The page of each complete program."""
 SWEEP = DOCS / "examples" / "sweep.py"

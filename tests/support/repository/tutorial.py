@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md as a reader does: saves each program, runs each command, and compares what is printed."""
+"""Follows docs/addons/tutorial.md as a reader does: saves each program, runs each command, and compares the output."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.support.repository.blocks import DOCS
+from tests.support.repository.blocks import ADDONS
 
-PAGE: Final = DOCS / "tutorial.md"
+PAGE: Final = ADDONS / "tutorial.md"
 BLOCK: Final = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 VARYING: Final = {
     r"(?:(?<=restored\n)|(?<=running\n))([4-9]\d|100)(?= files are already)": "at least 40",
