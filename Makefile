@@ -98,9 +98,10 @@ release-check: ## Before a release: the checks that are too slow for CI, in over
 
 ##@ Code checks
 
-lint: $(STAMP) ## Check style, formatting, imports and types, without changing any file.
+lint: $(STAMP) ## Check style, formatting, imports, types and the tour's quotes, without changing any file.
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
+	$(BIN)/python docs/site/quotes.py check
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 
@@ -111,9 +112,10 @@ build/actionlint/.installed:
 	micromamba create --yes --quiet --prefix "$$PWD/$(@D)" --channel conda-forge actionlint=1.7
 	touch $@
 
-fix: $(STAMP) ## Format the code, and fix the lint errors that ruff can fix.
+fix: $(STAMP) ## Format the code, fix the lint errors that ruff can fix, and renew the tour's quotes.
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
+	$(BIN)/python docs/site/quotes.py write
 
 ##@ More tests
 

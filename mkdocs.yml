@@ -51,8 +51,10 @@ nav:
   - Home: index.md
   - Raft and the store:
       - Contents: store/index.md
+      - choosing.md
       - quickstart.md
       - concepts.md
+      - tour.md
       - raft-by-experiment.md
       - performance.md
       - Faults and latencies:

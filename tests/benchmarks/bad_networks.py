@@ -29,7 +29,7 @@ class Row(NamedTuple):
     trial: str
     figure: str
     must: float = 0.9
-    """How many times better than the base the figure must be. The base is the last commit with release 2.3's client."""
+    """How many times better than the base the figure must be. The base is c53b865f, a commit of release 2.4."""
     aim: float = 1
 
 
@@ -41,8 +41,8 @@ ROWS: Final = (
     Row("5 % loss, a blocking caller: calls a second", "blocking", "rate"),
     Row("5 % loss between the members, a lone put: mean of the slowest tenth, ms", "lost-appends", "put", 3, 4.5),
     Row("the same for a get", "lost-appends", "get", 1.4, 2),
-    Row("a failover under 10 % loss: median behind the first client, ms", "failover", "p50", 2, 5),
-    Row("the same: p90, ms", "failover", "p90", 2.5, 5),
+    Row("a failover under 10 % loss: median behind the first client, ms", "failover", "p50"),
+    Row("the same: p90, ms", "failover", "p90"),
     Row("the same: failed puts of all seeds", "failover", "failed"),
     Row("a busy key, timeouts of 5 and 10 s: failed appends of all seeds", "busy-key", "appends failed"),
     Row("a busy key, puts and deletes: failed writes of all seeds", "busy-key", "deletes failed"),
@@ -50,7 +50,7 @@ ROWS: Final = (
     Row("distance, 50 puts a second: median, ms", "distance", "put"),
     Row("the same, 2 s after the distance began", "distance", "early put"),
     Row("distance, 50 gets a second: median, ms", "distance", "get"),
-    Row("a distant client, 100 gets a second: p90, ms", "distant-client", "p90", aim=74 / 50),
+    Row("a distant client, 100 gets a second: p90, ms", "distant-client", "p90"),
     Row("the same, at random times", "distant-client", "random p90"),
     Row("4 such clients, and overload at 10 ms: p90, ms", "few-readers", "p90"),
     Row("16 such clients, and overload at 2 ms: p90, ms", "many-readers", "p90"),
@@ -60,7 +60,7 @@ ROWS: Final = (
     Row("the same, in the last 10 s", "overload-loss", "last rate"),
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
-    Row("the same: lookups of the leader", "collapse-3", "lookups", 1),
+    Row("the same: lookups of the leader", "collapse-3", "lookups"),
     Row("large puts and slow disks, 60 callers: answers over those of 12", "long-queue", "callers share", 0.75, 0.95),
     Row("the same for 20 new puts a second", "long-queue", "steady share", 0.7, 0.95),
     Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls", 4, 7),

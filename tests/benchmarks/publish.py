@@ -1,4 +1,4 @@
-"""Copies a benchmark's run to docs/results, and writes the tables of the README and docs/performance.md from there.
+"""Copies a benchmark's run to docs/results, and writes the tables of the README and the manual from there.
 
 A generated part is between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
 """
@@ -37,12 +37,12 @@ PUBLISHABLE: Final = (
     "simulation.json",
     "bad-networks.json",
 )
-DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
+DOCUMENTS: Final = tuple(REPOSITORY / name for name in ("README.md", "docs/choosing.md", "docs/performance.md"))
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
+IN_THE_SUMMARY: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
 CPU_SHAPES: Final = ("far-put", "near-put", "near-lease-get", "far-16-put", "near-16-put", "aio-256", "100-kb")
 PICTURE: Final = "![Operations per second of each candidate under four loads](results/rivals.png)"
-DURABLE_IN_THE_README: Final = ("count", "behind", "dict")
+DURABLE_IN_THE_SUMMARY: Final = ("count", "behind", "dict")
 
 
 def in_table_order(shapes: Collection[str]) -> list[str]:
@@ -78,7 +78,7 @@ def filled(text: str, folder: Path) -> str:
     """The document with its parts as the runs in `folder` give them."""
     parts = {}
     if (rivals := Run.read(folder / "rivals.json")) is not None:
-        parts["readme"] = markdown(rival_rows(rivals.results, IN_THE_README, (STORE, PLAIN, "etcd")))
+        parts["summary"] = markdown(rival_rows(rivals.results, IN_THE_SUMMARY, (STORE, PLAIN, "etcd")))
         parts["rivals"] = f"{PICTURE}\n\n{markdown(rival_rows(rivals.results))}\n\n{rivals.conditions}"
         parts["own"] = markdown(own_rows(rivals.results))
         parts["cpu"] = markdown(_cpu(rivals))
@@ -103,12 +103,12 @@ def filled(text: str, folder: Path) -> str:
         table = markdown(simulation.without_targets(bad_networks.target_rows(networks.results)))
         parts["bad_networks"] = f"{table}\n\n{networks.conditions}"
     if durable is not None and counters is not None and hosts is not None:
-        parts["readme_durable"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
+        parts["durable_summary"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)
 
 
 def _durable_summary(durable: Results, counters: Results, hosts: Results) -> list[dict[str, str]]:
-    """The README's table of calls per second. The cells of a row come from one run."""
+    """A short table of calls per second. The cells of a row come from one run."""
 
     def row(load: str, turns: Mapping[str, Sequence[Turn]], *contenders: str | None) -> dict[str, str]:
         cells = [short(rate(turns[each])) if each in turns else "-" for each in contenders]
@@ -121,7 +121,7 @@ def _durable_summary(durable: Results, counters: Results, hosts: Results) -> lis
     return [
         *(
             row(title(DURABLE_SHAPES[x]), durable[x], DURABLE, NOT_SAVED, EVERY_CALL, None)
-            for x in DURABLE_IN_THE_README
+            for x in DURABLE_IN_THE_SUMMARY
         ),
         row("counter, 16 callers, `max_concurrency=64`", counters["count-16"], concurrent, NOT_SAVED, None, restate),
         row(

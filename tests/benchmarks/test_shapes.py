@@ -163,10 +163,10 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
     assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
-    readme, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
+    readme, choosing, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
     assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
-    assert "| counter, write-behind | 2 | 3,000 | - | - |" in readme
-    assert "| 1,000 entities in one host, 64 calls in flight | 5 | 3,000 | - | 10 |" in readme
+    assert "| counter, write-behind | 2 | 3,000 | - | - |" in choosing
+    assert "| 1,000 entities in one host, 64 calls in flight | 5 | 3,000 | - | 10 |" in choosing
     assert "| calls a second with one host | 5 |\n| calls a second of Restate, under the same load | 10 |" in page
     assert "| restart with a counter | 0.5 s |" in page
     assert "| `start` of a new store, s | 3,000 |" in page
@@ -176,6 +176,6 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     assert "| 5 % loss, 50 operations a second: p99, ms | 400 | 50 | 8.00 |" in page
     assert "On a Monday." in page
     assert "On a Tuesday." in page
-    assert "No run is published" not in readme + page
+    assert "No run is published" not in readme + choosing + page
     draw(rivals.results, tmp_path / "rivals.png")
     assert (tmp_path / "rivals.png").read_bytes().startswith(b"\x89PNG")

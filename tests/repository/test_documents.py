@@ -6,6 +6,7 @@ The code examples of the documents run in tests/integration/cluster/test_example
 from __future__ import annotations
 
 import re
+import runpy
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import pytest
 import yaml
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import CHAT_MODULE, DOCS, GUIDE, PROGRAM_PAGES
+from tests.support.repository.blocks import CHAT_MODULE, DOCS, GUIDE, PROGRAM_PAGES, TOUR
 from tests.support.repository.documents import (
     DOCUMENTS,
     LINK,
@@ -126,6 +127,23 @@ def test_each_complete_program_is_short_and_is_shown_by_its_page() -> None:
 def test_benchmark_tables_match_the_published_results(document: Path) -> None:
     text = document.read_text()
     assert text == publish.filled(text, publish.PUBLISHED), "run `make results`"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "complaint"),
+    [
+        ("self._held.append(message)", "self._held.add(message)", "an older version of push: run `make fix`"),
+        ("outbox.py push -->", "outbox.py pushed -->", "has 0 functions of that name"),
+    ],
+)
+def test_a_stale_quote_of_the_tour_is_reported(old: str, new: str, complaint: str, tmp_path: Path) -> None:
+    quotes, page = runpy.run_path(str(DOCS / "site" / "quotes.py")), tmp_path / "tour.md"
+    page.write_text(TOUR.read_text().replace(old, new))
+    with pytest.raises(SystemExit, match=complaint):
+        quotes["check"](page)
+    if "make fix" in complaint:
+        quotes["write"](page)
+        assert page.read_text() == TOUR.read_text()
 
 
 class TestTheseTests:

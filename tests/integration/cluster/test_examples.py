@@ -14,7 +14,15 @@ import pytest
 from tests.integration.libraries.guests import SERVE_CAP
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
-from tests.support.repository.blocks import CHAT_MODULE, PAGES_ON_RAY, PROGRAM_PAGES, README, SWEEP, blocks, each_block
+from tests.support.repository.blocks import (
+    CHAT_MODULE,
+    CHOOSING,
+    PAGES_ON_RAY,
+    PROGRAM_PAGES,
+    README,
+    SWEEP,
+    blocks,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -69,11 +77,11 @@ def test_example_prints_what_its_text_says(example: Path, environment: dict[str,
 
 
 @pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow_cluster)])
-def test_the_readmes_ten_lines_print_what_it_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
-    code, output = ("".join(each_block(README, kind)[1:]) for kind in ("python", "text"))
-    assert "SIGKILL" in code, "the README shows no example that kills the leader"
-    assert "A second run prints 3 and 4" in README.read_text()
-    program = tmp_path / "readme.py"
+def test_the_first_program_prints_what_its_page_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
+    code, output = blocks(CHOOSING, "python"), blocks(CHOOSING, "text")
+    assert "SIGKILL" in code, "the page shows no example that kills the leader"
+    assert "A second run prints 3 and 4" in CHOOSING.read_text()
+    program = tmp_path / "first.py"
     second_output = output.replace("1\n2\n", "3\n4\n")
     for run, expected in enumerate([output, second_output][:runs], start=1):
         program.write_text(code.replace("kv.shutdown()", "kv.shutdown(delete_data=True)") if run == runs else code)

@@ -1,6 +1,6 @@
-"""A smoke test of a fresh install: the README's example, a lock, a queue and a leader's death.
+"""A smoke test of a fresh install: the manual's first program, a lock, a queue and a leader's death.
 
-rows.py runs this script with the Python under test, so it must not import from `tests`. Its arguments are the README's
+rows.py runs this script with the Python under test, so it must not import from `tests`. Its arguments are the page's
 path, and optionally "measure".
 """
 
@@ -43,16 +43,14 @@ def check_the_install() -> None:
     say(f"Python {sys.version.split()[0]}, user {os.geteuid()}, {'with' if hasattr(os, 'pidfd_open') else 'no'} pidfd")
 
 
-def run_the_readmes_example(readme: Path) -> None:
-    """After the simulation, its Python blocks are one program, and its text blocks are what that prints."""
-    code, output = (
-        "".join(re.findall(rf"```{kind}\n(.*?)```", readme.read_text(), re.S)[1:]) for kind in ("python", "text")
-    )
-    assert "SIGKILL" in code, "the README shows no example that kills the leader"
+def run_the_first_program(page: Path) -> None:
+    """The page's Python blocks are one program, and its text blocks are what that prints."""
+    code, output = ("".join(re.findall(rf"```{kind}\n(.*?)```", page.read_text(), re.S)) for kind in ("python", "text"))
+    assert "SIGKILL" in code, "the page shows no example that kills the leader"
     Path("example.py").write_text(code)
     printed = subprocess.run([sys.executable, "example.py"], stdout=subprocess.PIPE, text=True, check=True).stdout
     assert [line for line in printed.splitlines() if "(raylet)" not in line] == output.splitlines(), printed
-    say(f"the README's example prints {' and '.join(output.splitlines())}")
+    say(f"the manual's first program prints {' and '.join(output.splitlines())}")
 
 
 def work(name: str) -> None:
@@ -112,7 +110,7 @@ def measure(stores: dict[str, kv.Client]) -> None:
     say(f"a put's p50 beside two busy processes: {', '.join(medians)}")
 
 
-def main(readme: str, *wanted: str) -> None:
+def main(page: str, *wanted: str) -> None:
     check_the_install()
     import ray
 
@@ -125,7 +123,7 @@ def main(readme: str, *wanted: str) -> None:
         logging_level="ERROR",
     )
     os.environ.update(RAY_ADDRESS=ray.get_runtime_context().gcs_address, RAY_AUTH_MODE="token")
-    run_the_readmes_example(Path(readme))
+    run_the_first_program(Path(page))
     with kv.start("work") as store:
         check_priority("work")
         for number in range(10):

@@ -7,7 +7,10 @@ from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 README = DOCS.parent / "README.md"
-"""Its first program is a simulation. The other blocks form one program, which runs on Ray."""
+TOUR = DOCS / "tour.md"
+"""The programs of these two pages are simulations."""
+CHOOSING = DOCS / "choosing.md"
+"""Its blocks form one program, which runs on Ray."""
 ADDONS = DOCS / "addons"
 GUIDE = sorted(DOCS.glob("**/guide/*.md"), key=lambda page: page.name)
 """The guides of the store and of the add-ons."""

@@ -1,4 +1,4 @@
-"""The README's experiment and docs/guide/simulation.md print what they say, and the guide's tests find their bugs."""
+"""The simulations of the README, the tour and docs/guide/simulation.md print what they say, and find their bugs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 import raft_actors
 from raft_actors.simulation.explore import shrinking
 from raft_actors.simulation.explore.report import _in_words
-from tests.support.repository.blocks import DOCS, README, each_block
+from tests.support.repository.blocks import DOCS, README, TOUR, each_block
 
 pytestmark = pytest.mark.long
 
@@ -27,9 +27,17 @@ def module_of(code: str) -> dict[str, Any]:
     return module
 
 
-def test_the_readme_begins_with_an_experiment_that_prints_what_it_says(capsys: pytest.CaptureFixture[str]) -> None:
-    exec(each_block(README, "python")[0], {})
-    assert capsys.readouterr().out == each_block(README, "text")[0]
+@pytest.mark.parametrize("page", [README, TOUR], ids=["README", "tour"])
+def test_a_pages_experiment_prints_what_it_says(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    exec(each_block(page, "python")[0], {})
+    assert capsys.readouterr().out == each_block(page, "text")[0]
+
+
+@pytest.mark.long
+def test_the_readmes_bug_is_found_with_the_lines_that_it_shows() -> None:
+    with pytest.raises(raft_actors.Counterexample) as raised:
+        module_of(each_block(README, "python")[1])
+    assert set(each_block(README, "text")[1].splitlines()) <= set(map(str.strip, str(raised.value).splitlines()))
 
 
 def test_the_programs_print_what_the_page_says(
