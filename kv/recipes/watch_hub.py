@@ -250,21 +250,22 @@ class Hub:
         self._backoff = Backoff(*PAUSE_S)
         self._not_before_s = 0.0
         self._answered_s = self._polled_s = self._runtime.now_s()
-        """When a server last answered, and when the hub's thread last read the clock."""
+        """When the store last answered, and when the hub's thread last read the clock."""
         self._answer_age_s = 0.0
-        """How old the confirmation behind the last answer may have been."""
+        """How old the confirmation behind that answer may have been. The next failure dates the answer back."""
         self.pending: str | None = None
         """The server's explanation if its last answer was `AwaitingFirstSnapshot`, for the reader's error message."""
 
     @property
     def silent_s(self) -> float:
-        """Seconds since a server last answered."""
+        """Seconds since the store last answered."""
         return self._polled_s - self._answered_s
 
     def join(self, inbox: WatchInbox) -> None:
         with self._lock:
             if self._worker is None:
-                self._answered_s = self._polled_s = self._runtime.now_s()
+                self._polled_s = self._runtime.now_s()
+                self._end_silence(self._polled_s)
                 self._worker = self._runtime.start(f"raft-watch-{self._group}", self._run_once)
             self._inboxes[inbox] = None
         self.wake(inbox)
@@ -368,7 +369,7 @@ class Hub:
         self._review()
         members, readers = client.servers.members(), self._readers
         if not readers.by_topic:
-            self._answered_s = now_s  # no inbox can take news, so the silence is not the store's
+            self._end_silence(now_s)  # no inbox can take news, so the silence is not the store's
         if not members or not readers.by_topic:
             self._not_before_s = now_s + (PAUSE_S[0] if readers.by_topic else POLL_S)
             return
@@ -387,6 +388,9 @@ class Hub:
         self._call = _Call(number, now_s + timeout_s, is_fresh, len(members))
         data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
         client.call(member, "watch", data, lambda answer: self._put(partial(self._answered, number, answer)))
+
+    def _end_silence(self, now_s: float, age_s: float = 0.0) -> None:
+        self._answered_s, self._answer_age_s = now_s, age_s
 
     def _failed(self) -> None:
         """Asks another member, after a pause."""
@@ -427,10 +431,10 @@ class Hub:
             self._gone_count += 1  # another member may have the changes: this one may have just started
             self._member_position += 1
         else:
-            self._gone_count, self._abandoned_count, self._answered_s = 0, 0, self._runtime.now_s()
+            self._gone_count = self._abandoned_count = 0
             self._backoff.reset()
             was_idle = isinstance(answer, News) and not answer.changes and not call.is_fresh
-            self._answer_age_s = CONFIRMED_MS / 1000 if was_idle else 0.0
+            self._end_silence(self._runtime.now_s(), age_s=CONFIRMED_MS / 1000 if was_idle else 0.0)
             if isinstance(answer, Gone):
                 for inbox in self._readers.at(answer.position):
                     self._dismiss(inbox, None)  # its reader joins again when it reads the gap

@@ -36,10 +36,10 @@ def handle_append_entries(
     if not state.log.covers(request.prev_entry):
         conflict = state.log.last_at_or_before(request.prev_entry.index, request.prev_entry.term)
         return _reply(state, request, success=False, conflict=conflict)
-    held_count = _take_entries(state, request, now_ms, out)
+    held_count = _take_entries(state, request, now_ms, out)  # 3. delete what conflicts, 4. append what is new
     covered = LogIndex(request.prev_entry.index + held_count)
     if covered == state.log.last.index:
-        hear_log_time(state, state.log.last, request.log_time_ms)
+        hear_log_time(state, state.log.last, request.log_time_ms)  # the clock by which keys expire (log_time.py)
     # 5. "commitIndex = min(leaderCommit, index of last new entry)". The last entry that the *request* covers, never
     # our own end: what follows it may be another leader's.
     commit(state, min(request.leader_commit, covered), out)

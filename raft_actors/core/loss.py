@@ -44,13 +44,18 @@ def heartbeat_if_late(state: State, leading: Leading, now_ms: int, out: list[Eff
     early = leading.early_heartbeat
     if awaited is None:
         leading.early_heartbeat = None
-    elif early is None or early.awaited != awaited:
+    elif early is None or early.awaited != awaited:  # a new wait begins
         leading.early_heartbeat = EarlyHeartbeat(awaited, since_ms=now_ms, wait_ms=leading.late_after_ms)
     elif now_ms >= early.due_ms:
         leading.early_heartbeat = EarlyHeartbeat(awaited, since_ms=now_ms, wait_ms=2 * early.wait_ms)
-        requests: list[Effect] = []
-        broadcast(state, leading, now_ms, requests)
-        out += [replace(each, is_early=True) if isinstance(each, SendRequest) else each for each in requests]
+        _broadcast_early(state, leading, now_ms, out)
+
+
+def _broadcast_early(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
+    """The requests are marked, so that they take none of the regular heartbeats' slots."""
+    requests: list[Effect] = []
+    broadcast(state, leading, now_ms, requests)
+    out += [replace(each, is_early=True) if isinstance(each, SendRequest) else each for each in requests]
 
 
 def _awaited(state: State, leading: Leading) -> Awaited | None:

@@ -46,7 +46,7 @@ IN_USE: Final = _InUse()
 
 
 def before_disconnect(hook: Callable[[], None]) -> None:
-    """Runs `hook` at each shutdown of Ray in this process."""
+    """Runs `hook` at each shutdown of Ray, once this process has used a cluster."""
     _HOOKS.append(hook)
 
 

@@ -1,6 +1,6 @@
 """The peer: the Ray actor that runs Raft for one member, by connecting the pure core to disk, network and timers.
 
-Read it from top to bottom. A file imports only from the lines below its own, and `make lint` checks that.
+Read it from top to bottom. No file imports from a line above its own, and `make lint` checks that.
 
     actor.py              the Ray actor, with Raft's three calls
     node_environment.py   what it opens on a real node: its data directory, and its calls to other peers (transport.py)

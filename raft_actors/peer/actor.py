@@ -97,15 +97,16 @@ class RayPeer(Peer):
 
         Lagging peers and the co-located server call this.
         """
-        found = super().read_snapshot(request)
-        if found is not None and found[0].size > INLINE_BYTES_MAX:  # `found` is the slice and its bytes
-            reference = share(found[1])
-            if reference is not None:
-                return SLICE.encode(found[0]), reference
-            found = super().read_snapshot(  # the object store is full: return a smaller slice inline
-                SLICE_REQUEST.encode(replace(SLICE_REQUEST.decode(request), by_reference=False))
-            )
-        return None if found is None else (SLICE.encode(found[0]), found[1])
+        if (found := super().read_snapshot(request)) is None:
+            return None
+        slice_, data = found
+        if slice_.size <= INLINE_BYTES_MAX:
+            return SLICE.encode(slice_), data
+        if (reference := share(data)) is not None:
+            return SLICE.encode(slice_), reference
+        # The object store is full, so answer with a slice that is small enough to travel inline.
+        small_request = replace(SLICE_REQUEST.decode(request), by_reference=False)
+        return self.read_snapshot(SLICE_REQUEST.encode(small_request))
 
     @ray.method(concurrency_group="snapshots")
     def take_slice(self, job: int, head: bytes, reference: list[Any]) -> None:

@@ -25,6 +25,12 @@ class CallEnded(Protocol):
     def __call__(self, outcome: str, in_ms: float = 0, /) -> None: ...
 
 
+def _outcome(call: Future[Any]) -> str:
+    if (failure := call.exception()) is None:
+        return "ok"
+    return "dropped" if isinstance(failure, CallLost) else "unavailable"
+
+
 class CallRecords:
     """Records the calls made by `src`, a member or client named as in the other frames. Thread-safe."""
 
@@ -52,8 +58,7 @@ class CallRecords:
         record = self.begin(dst, method, size_bytes, term=term, entries=entries, operations=operations)
 
         def on_done(future: Future[Any]) -> None:
-            failure = future.exception()
-            record("ok" if failure is None else "dropped" if isinstance(failure, CallLost) else "unavailable")
+            record(_outcome(future))
             ended(future)
 
         return on_done, partial(record, "dropped")

@@ -103,8 +103,10 @@ class FaultyWire:
         self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
     ) -> None:
         call = _Call(dst, method, begin, ended, dropped)
-        message = Message(self.node, dst, method, Part.REQUEST)
-        if self._depart(message, size_bytes, partial(self._begin_late, call), partial(self._lose, call), dropped):
+        request = Message(self.node, dst, method, Part.REQUEST)
+        arrive_late, fail = partial(self._begin_late, call), partial(self._lose, call)  # the wire's thread runs these
+        is_untouched = self._depart(request, size_bytes, arrive_late, fail, dropped)
+        if is_untouched:
             begin().add_done_callback(partial(self._answered, call))
 
     def is_clear(self, dst: Node, method: str) -> bool:
