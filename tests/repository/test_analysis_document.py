@@ -60,8 +60,12 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
         "actor_crashes": analysis.actor_crashes(run),
         "compare": analysis.compare(run, run).drop(columns="op"),
     }
-    (section,) = (each for each in DOCUMENT.read_text().split("\n#") if "\n| `leader_gaps` |" in each)
-    explained = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", section, re.MULTILINE))
+    sections = DOCUMENT.read_text().split("\n#")
+    (overview,) = (each for each in sections if "\n| `leader_gaps` |" in each)
+    explained = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", overview, re.MULTILINE))
+    for section in sections:  # an answer with many columns has a table of its own
+        if heading := re.match(r"#+ Columns of `(\w+)`", section):
+            explained[heading[1]] = " ".join(re.findall(r"^\| (.+?) \|", section, re.MULTILINE))
     assert {name: set(re.findall("`([^`]+)`", text)) - {"summary"} for name, text in explained.items()} == {
         name: set(answer.columns) for name, answer in answers.items()
     }

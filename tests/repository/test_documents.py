@@ -28,6 +28,8 @@ from tests.support.repository.sources import FOLDERS
 FILE = re.compile(r"`((?:tests|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
 CODE_CHARACTERS_MAX = 120
 """What the built site shows of a line in a window of 1,280 pixels (docs/site/style.css)."""
+CELL_WORDS_MAX = 39
+"""A table holds values. A longer text belongs in a section, to which the cell links."""
 FORBIDDEN = {
     "a machine's path": re.compile(r"(?<![\w.~])/(?:work|home|root|tmp|var|mnt|opt|Users)/"),
     "a registry's host": re.compile(
@@ -42,6 +44,12 @@ def ids(path: Path) -> str:
 
 def missing_files(document: Path) -> list[str]:
     return [file for file in FILE.findall(document.read_text()) if not (ROOT / file).exists()]
+
+
+def long_cells(text: str) -> list[str]:
+    rows = re.findall(r"^ *\|.*", text, re.MULTILINE)
+    cells = [cell.strip() for row in rows for cell in re.split(r"(?<!\\)\|", row)]
+    return [cell for cell in cells if len(cell.split()) > CELL_WORDS_MAX]
 
 
 def section_of_the_site(*titles: str) -> Any:
@@ -115,12 +123,17 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *shell}
 
 
+@pytest.mark.parametrize("folder", ["guide", "reference"])
+def test_the_table_cells_of_the_stores_guide_and_reference_are_short(folder: str) -> None:
+    assert not {ids(page): cells for page in (DOCS / folder).rglob("*.md") if (cells := long_cells(page.read_text()))}
+
+
 def test_each_complete_program_is_short_and_is_shown_by_its_page() -> None:
     assert len(PROGRAM_PAGES) == 5
     for program, page in PROGRAM_PAGES.items():
         files, lines_max = ([program, CHAT_MODULE], 195) if program.name == "chat.py" else ([program], 80)
         assert sum(len(file.read_text().splitlines()) for file in files) < lines_max, program.name
-        assert all(f"\n[{file.name}](../examples/{file.name})\n" in page.read_text() for file in files)
+        assert all(f"\n[{file.name}](../../examples/{file.name})\n" in page.read_text() for file in files)
 
 
 @pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)
@@ -165,6 +178,11 @@ class TestTheseTests:
         ]
         assert missing_files(document) == ["tests/repository/nothing.py", "raft_actors/nothing.py"]
         assert missing_commands(document) == ["make nothing", "raft-kv nothing", "make bench NAME=chaos"]
+
+    def test_a_long_cell_is_reported_and_a_long_row_or_paragraph_is_not(self) -> None:
+        longest = " ".join(["word"] * CELL_WORDS_MAX)
+        text = f"{longest} more\n\n| {longest} | {longest} |\n| short | {longest} a\\|b |\n"
+        assert long_cells(text) == [f"{longest} a\\|b"]
 
     @pytest.mark.parametrize("text", ["see /" + "home/me/x", "from py" + "pi.org"])
     def test_forbidden_text_is_reported(self, text: str) -> None:
