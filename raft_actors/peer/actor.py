@@ -106,7 +106,10 @@ class RayPeer(Peer):
             return SLICE.encode(slice_), reference
         # The object store is full, so answer with a slice that is small enough to travel inline.
         small_request = replace(SLICE_REQUEST.decode(request), by_reference=False)
-        return self.read_snapshot(SLICE_REQUEST.encode(small_request))
+        if (found := super().read_snapshot(SLICE_REQUEST.encode(small_request))) is None:
+            return None
+        slice_, data = found
+        return SLICE.encode(slice_), data
 
     @ray.method(concurrency_group="snapshots")
     def take_slice(self, job: int, head: bytes, reference: list[Any]) -> None:

@@ -14,12 +14,14 @@ import pytest
 from ray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, RayActorError
 
 from raft_actors.application import snapshot_transfer
-from raft_actors.application.snapshot_download import RETRY_S, STALL_TIMEOUT_S
+from raft_actors.application.snapshot_download import RETRY_S, STALL_TIMEOUT_S, SnapshotDownload
 from raft_actors.application.snapshot_transfer import read_snapshot
-from raft_actors.core.types import EntryId, LogIndex, Term
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, Term
 from raft_actors.errors import SnapshotFailed, SnapshotGone
 from raft_actors.network import object_store
 from raft_actors.network.object_store import share, shared
+from raft_actors.peer import actor as peer_actor
+from raft_actors.peer.peer import Peer
 from raft_actors.protocol import slices
 from raft_actors.protocol.application_messages import ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
@@ -200,3 +202,17 @@ class TestSharing:
     @pytest.mark.parametrize("failure", [LOST, GetTimeoutError("late")])
     def test_shared_returns_none_for_a_lost_or_late_object(self, world: World, failure: Exception) -> None:
         assert shared([Reference(failure)], 1.0) is None
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_peer_answers_by_reference_or_else_with_a_small_slice(is_full: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read(_: Peer, request: bytes) -> tuple[slices.Slice, bytes]:
+        data = STATE if SLICE_REQUEST.decode(request).by_reference else STATE[:INLINE_BYTES_MAX]
+        return describe(LAST, 0, data, ends=False), data
+
+    monkeypatch.setattr(Peer, "read_snapshot", read)
+    monkeypatch.setattr(peer_actor, "share", lambda data: None if is_full else [data])
+    request = SnapshotDownload(RESTORE, DirectoryId(bytes(16)), 0.0).request()
+    head, data = object.__new__(peer_actor.RayPeer).read_snapshot(SLICE_REQUEST.encode(request))
+    assert data == (STATE[:INLINE_BYTES_MAX] if is_full else [STATE])
+    assert SLICE.decode(head).size == (INLINE_BYTES_MAX if is_full else len(STATE))
