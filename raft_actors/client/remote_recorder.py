@@ -27,10 +27,10 @@ from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import RayError
 
-from raft_actors.client.shared_client import close_at_exit
+from raft_actors.client.shared_client import close_at_exit, end_clients
 from raft_actors.clock import Wakeup
 from raft_actors.errors import RecorderUnreachable
-from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, result_of
+from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, is_worker, result_of
 from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.process import StallGauge
@@ -98,6 +98,8 @@ class RemoteRecorder:
         self._wakeup = Wakeup()
         self._stop = threading.Event()
         self._is_driver = False
+        self.has_lost_connection = False
+        """Set by `ray.shutdown()`, and cleared by the one warning that an operation's row is lost."""
         self._stall_watcher = threading.Thread(target=self._record_stalls, name="record stalls", daemon=True)
         self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
         self._thread.start()
@@ -123,6 +125,13 @@ class RemoteRecorder:
         return self._name
 
     def record(self, frame: str, row: Row) -> None:
+        if self.has_lost_connection and frame == "ops" and connection() is not None:
+            self.has_lost_connection = False
+            LOG.warning(
+                "store=%s a client from before ray.shutdown() is used again, and its operations are not recorded, so "
+                "a check of the run may fail: connect again to get a new client",
+                self.group,
+            )
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
         if row.get("t_intended") is not None:
             self._is_driver = True
@@ -226,11 +235,22 @@ def _recorders() -> list[RemoteRecorder]:
     return [recorder for reference in _RECORDERS.valuerefs() if (recorder := reference()) is not None]
 
 
-def close_recorders(group: str | None = None) -> None:
-    """Sends this process's remaining rows for the group, and closes its recorders. None: for every group."""
+def close_recorders(group: str) -> None:
+    """Sends this process's remaining rows for the group, and closes its recorders."""
     for recorder in _recorders():
-        if recorder.group == group or (group is None and not recorder.closed):
+        if recorder.group == group:
             recorder.close()
+
+
+def _close_at_disconnect() -> None:
+    """Runs at `ray.shutdown()`: ends the operations in flight, and then sends the last rows. A write that took effect
+    without a row would make the run look non-linearizable."""
+    for recorder in _recorders():
+        if not recorder.closed:
+            if not is_worker():  # an exiting worker still needs its clients, to release its leases
+                end_clients(recorder.group, keep_unflushed=True)
+            recorder.close()
+            recorder.has_lost_connection = True
 
 
 def _flush_at_exit() -> None:
@@ -265,6 +285,6 @@ def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteReco
         ) from failure
 
 
-before_disconnect(close_recorders)
+before_disconnect(_close_at_disconnect)
 atexit.register(_flush_at_exit)  # runs before Ray's exit handler, which was registered on import
 os.register_at_fork(after_in_child=_RECORDERS.clear)  # the parent keeps the recorders' threads and rows

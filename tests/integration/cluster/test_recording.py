@@ -76,6 +76,20 @@ for number in range(30):
     store.put("other", number)
 """
 """A driver that exits right after its last call, before its rows would be flushed."""
+DISCONNECTING_DRIVER = """
+import sys, ray
+from raft_actors import kv
+ray.init(address=sys.argv[1], log_to_driver=False)
+store = kv.connect(sys.argv[2], timeout_s=30.0)
+store.put("first", 0)
+puts = [store.submit_put(f"q/{number}", bytes(20_000)) for number in range(300)]
+ray.shutdown()
+assert all(put.done() for put in puts)
+ray.init(address=sys.argv[1], log_to_driver=False)
+store.get("first")
+print("with a new client", file=sys.stderr, flush=True)
+kv.connect(sys.argv[2], timeout_s=30.0).put("last", 0)
+"""
 
 
 class TestARun:
@@ -175,6 +189,20 @@ class TestARun:
         assert analysis.load_run(again).meta["began"] == "resumed"
         verdict = analysis.check_run(analysis.load_run(directory))
         assert (verdict.judgement.value, verdict.reasons, verdict.call_count) == ("ok", (), 31)
+
+    @pytest.mark.slow_cluster
+    def test_writes_in_flight_at_ray_shutdown_have_rows(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
+            command = [sys.executable, "-c", DISCONNECTING_DRIVER, ray.get_runtime_context().gcs_address, group_name]
+            ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
+            assert ended.returncode == 0, ended.stderr
+            store.get_many(["last", *(f"q/{number}" for number in range(300))])
+        kv.shutdown(group_name)
+        warnings = [part.count("are not recorded") for part in ended.stderr.split("with a new client")]
+        assert warnings == [1, 0]
+        run = analysis.load_run(*recorded(tmp_path))
+        assert (run.ops["op"] == "put").sum() == 302
+        assert analysis.check_run(run).judgement.value == "ok"
 
     def test_a_custom_state_machine_is_recorded_too(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with raft_actors.start(
