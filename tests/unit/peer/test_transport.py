@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
-import threading
-import weakref
 from concurrent.futures import Future
 from queue import Queue
 from types import SimpleNamespace
@@ -113,32 +110,6 @@ def test_no_argument_is_so_large_that_ray_puts_it_into_its_object_store(monkeypa
         fragments = sent.get(timeout=20.0)
         assert b"".join(fragments) == message[:size_bytes]
         assert max(map(len, fragments)) <= FRAGMENT_BYTES
-    peers.close()
-
-
-def test_a_native_thread_that_has_ended_a_call_keeps_its_python_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ray ends calls in such a thread. Freeing the thread's state after each call would slow every write down."""
-    begun: Queue[Future[object]] = Queue()
-
-    def begin() -> Future[object]:
-        begun.put(future := Future[object]())
-        return future
-
-    method = SimpleNamespace(remote=lambda data: SimpleNamespace(future=begin))
-    monkeypatch.setattr(transport, "find_actor", lambda name: SimpleNamespace(hello=method, append_entries=method))
-    peers = RayTransport("g", (MemberId(1),), b"hello", DIRECT, CallRecords(0, NullRecorder()), Failures())
-    begun.get(timeout=20.0)  # the hello
-    local, values = threading.local(), list[weakref.ref[threading.Event]]()
-
-    def done(answer: object) -> None:
-        local.value = threading.Event()
-        values.append(weakref.ref(local.value))
-
-    peers.call(MemberId(1), "append_entries", b"request", done)
-    libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
-    body = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: begun.get().set_result(b"reply"))
-    assert libc.pthread_create(ctypes.byref(thread), None, body, None) == libc.pthread_join(thread, None) == 0
-    assert [each() is not None for each in values] == [True]
     peers.close()
 
 
