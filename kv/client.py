@@ -568,7 +568,7 @@ class Client:
             prefix: Include only keys that start with this prefix.
             since: The version of a change. The watch skips the current keys, and resumes after that change.
             silence_s: If the store does not answer for this many seconds, this call or the iteration raises `NoQuorum`.
-                An idle store answers only every 2 s, so an outage that is that much shorter may raise too.
+                An idle store answers only every 2 s, so the error can come up to 2 s early.
 
         Raises:
             HistoryGone: No member still has the changes after `since`. A watch with `since` also raises this during

@@ -29,10 +29,12 @@ def source_of(path: str, name: str) -> str:
     [function] = named
     lines = text.splitlines()[: function.end_lineno]
     if ast.get_docstring(function):
-        docstring = function.body[0]
-        del lines[docstring.lineno - 1 : docstring.end_lineno]
+        docstring_at = function.body[0].lineno - 1
+        del lines[docstring_at : function.body[0].end_lineno]
+        if lines[docstring_at : docstring_at + 1] == [""]:  # the formatter's blank line before a nested function
+            del lines[docstring_at]
     first_line = min(each.lineno for each in (function, *function.decorator_list))
-    return textwrap.dedent("\n".join(lines[first_line - 1 :])).replace(":\n\n", ":\n", 1)
+    return textwrap.dedent("\n".join(lines[first_line - 1 :]))
 
 
 def renewed(quote: re.Match[str]) -> str:

@@ -98,8 +98,8 @@ class RemoteRecorder:
         self._wakeup = Wakeup()
         self._stop = threading.Event()
         self._is_driver = False
-        self.has_lost_connection = False
-        """Set by `ray.shutdown()`, and cleared by the one warning that an operation's row is lost."""
+        self.should_warn_of_reuse = False
+        """True from `ray.shutdown()` until the warning that this recorder's client is used again."""
         self._stall_watcher = threading.Thread(target=self._record_stalls, name="record stalls", daemon=True)
         self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
         self._thread.start()
@@ -125,11 +125,11 @@ class RemoteRecorder:
         return self._name
 
     def record(self, frame: str, row: Row) -> None:
-        if self.has_lost_connection and frame == "ops" and connection() is not None:
-            self.has_lost_connection = False
+        if self.should_warn_of_reuse and frame == "ops" and connection() is not None:
+            self.should_warn_of_reuse = False
             LOG.warning(
-                "store=%s a client from before ray.shutdown() is used again, and its operations are not recorded, so "
-                "a check of the run may fail: connect again to get a new client",
+                "store=%s this client was created before ray.shutdown(), so its operations are not recorded, and the "
+                "run's linearizability check may fail: connect again to get a new client",
                 self.group,
             )
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
@@ -250,7 +250,7 @@ def _close_at_disconnect() -> None:
             if not is_worker():  # an exiting worker still needs its clients, to release its leases
                 end_clients(recorder.group, keep_unflushed=True)
             recorder.close()
-            recorder.has_lost_connection = True
+            recorder.should_warn_of_reuse = True
 
 
 def _flush_at_exit() -> None:

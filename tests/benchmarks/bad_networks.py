@@ -60,7 +60,7 @@ ROWS: Final = (
     Row("the same, in the last 10 s", "overload-loss", "last rate"),
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
-    Row("the same: lookups of the leader", "collapse-3", "lookups"),
+    Row("the same: lookups of the leader", "collapse-3", "lookups", 1),
     Row("large puts and slow disks, 60 callers: answers over those of 12", "long-queue", "callers share", 0.75, 0.95),
     Row("the same for 20 new puts a second", "long-queue", "steady share", 0.7, 0.95),
     Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls", 4, 7),

@@ -177,7 +177,9 @@ class TestPeerMethods:
     ) -> None:
         release_file = tmp_path / "release"
 
-        def block_calls(peer: Any, release_file: Path = release_file, timeout_s: float = 2 * PATIENCE_S) -> None:
+        def stall_proposals_and_reads(
+            peer: Any, release_file: Path = release_file, timeout_s: float = 2 * PATIENCE_S
+        ) -> None:
             def blocked(*_: object) -> NotLeader:
                 until_s = time.monotonic() + timeout_s
                 while not release_file.exists() and time.monotonic() < until_s:
@@ -187,7 +189,7 @@ class TestPeerMethods:
             peer.propose = peer.read = blocked
 
         peer = group.peers[0]
-        ray.get(peer.__ray_call__.remote(block_calls), timeout=PATIENCE_S)
+        ray.get(peer.__ray_call__.remote(stall_proposals_and_reads), timeout=PATIENCE_S)
         waiting = [ref for _ in range(5) for ref in (peer.start.remote(b"held"), peer.verify_authority.remote())]
         try:
             ray.get([peer.get_state.remote(), peer.status.remote()], timeout=PATIENCE_S)
