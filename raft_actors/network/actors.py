@@ -155,7 +155,7 @@ def require_ray() -> None:
             "this process is connected through Ray Client (ray://), where only start, connect, status and "
             "shutdown work: make this call in a task or an actor, to which you can pass the store's client"
         )
-    if not ray.is_initialized():
+    if IS_DISCONNECTING.is_set() or not ray.is_initialized():
         raise UnsupportedEnvironment("no Ray in this process: call ray.init() or ray.init(address='auto') first")
 
 
@@ -184,11 +184,12 @@ def head_timeout(timeout_s: float | None = None, *, silence_s: float | None = No
 
     With neither argument, the limits of the enclosing call hold. Without an enclosing call, `SILENCE_S` raises.
     """
-    if (name := connection()) is None:  # no head to watch: the wrapped call reports the missing connection
-        yield
-        return
-    with scope(_head_of(name), timeout_s, silence_s):
-        yield
+    with IN_USE:  # after another thread's `ray.shutdown()`, the call's next step would start a new Ray cluster
+        if (name := connection()) is not None:
+            with scope(_head_of(name), timeout_s, silence_s):
+                yield
+            return
+    yield  # no head to watch: the wrapped call reports the missing connection
 
 
 def head_failure(outcome: Outcome) -> HeadUnreachable | None:

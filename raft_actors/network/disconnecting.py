@@ -8,9 +8,9 @@ cluster, `around_disconnect` takes three steps before Ray disconnects:
 2. Make `connection()` return None (actors.py).
 3. Wait for the threads that are inside `with IN_USE:`.
 
-A background thread enters `IN_USE`, checks `connection()`, and only then calls Ray. If the thread has entered before
-step 2, step 3 waits for it. Otherwise the thread finds no connection. Nothing here takes a lock, because a signal
-handler may call the store.
+A background thread enters `IN_USE`, checks `connection()`, and only then calls Ray. So does a public call, through
+`head_timeout`. If the thread has entered before step 2, step 3 waits for it. Otherwise the thread finds no connection.
+Nothing here takes a lock, because a signal handler may call the store.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 import ray
 
+from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.kv.durable_actors.process import kept_arguments
 from raft_actors.network import actors, disconnecting
 from tests.support.kv.waiters import until
@@ -27,6 +28,22 @@ def test_a_shutdown_drops_the_kept_arguments_hides_the_connection_and_waits_for_
             assert (kept_arguments._KEPT, disconnect.called) == ({}, False)
         shutdown.join()
     assert (disconnect.called, actors.connection()) == (True, "a connection")
+
+
+def test_a_shutdown_waits_for_a_public_call_and_rejects_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the call's next step would make Ray start a new cluster."""
+    monkeypatch.setattr(actors, "_connection", lambda: "a connection")
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    disconnect = mock.Mock()
+    shutdown = threading.Thread(target=disconnecting.around_disconnect()(disconnect))
+    with actors.head_timeout():
+        shutdown.start()
+        until(lambda: disconnect.called or disconnecting.IS_DISCONNECTING.is_set())
+        with pytest.raises(UnsupportedEnvironment, match="no Ray"):
+            actors.require_ray()
+        assert not disconnect.called
+    shutdown.join()
+    assert disconnect.called
 
 
 def test_a_thread_that_hangs_in_ray_does_not_hold_the_shutdown_up(monkeypatch: pytest.MonkeyPatch) -> None:
