@@ -117,7 +117,8 @@ class Run:
     @property
     def gaps(self) -> list[str]:
         """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none."""
-        return [*trimming(self), *gaps_of(self, FRAMES), *_actor_gaps(self), *void(self)]
+        processes = [*_actor_gaps(self)] or clients_cut_off(self)  # a killed durable actor is such a client too
+        return [*trimming(self), *gaps_of(self, FRAMES), *processes, *void(self)]
 
     @property
     def ineffective(self) -> list[str]:
@@ -190,6 +191,14 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
         for kind, template in GAPS.items():
             if count := run.meta.get(kind, {}).get(name):
                 yield f"{count} {template.format(name)}"
+
+
+def clients_cut_off(run: Run) -> list[str]:
+    """Returns a sentence if client processes have not confirmed their last rows."""
+    if not (count := run.meta.get("clients_cut_off")):
+        return []
+    who = "1 client process was" if count == 1 else f"{count} client processes were"
+    return [f"{who} killed, or still at work at the end: the last operations may have no rows"]
 
 
 @cached

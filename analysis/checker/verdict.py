@@ -57,7 +57,7 @@ from raft_actors.analysis.checker.read_back import first_lost_commit
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
 from raft_actors.analysis.frames import rows_with
-from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
+from raft_actors.analysis.run import Run, clients_cut_off, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
 from raft_actors.analysis.wording import counted
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
@@ -304,8 +304,8 @@ def _check_with_one_clock(
     if order.judgement is Judgement.ILLEGAL:
         violations.append(order.fault)
     # The unrecorded last operations of a killed client matter only if they may explain a violation.
-    if violations and (count := run.meta.get("clients_cut_off")):
-        gaps.append(f"{count} client processes were killed, or still at work at the end: what they did last has no row")
+    if violations:
+        gaps += clients_cut_off(run)
     if violations and {"events"} & {*run.meta.get("trimmed", ()), *run.meta.get("dropped", ())}:
         gaps.append(
             "events are missing, which may have shown a killed durable actor or an old write of unknown outcome"

@@ -5,7 +5,8 @@ recording is a *run*. Each process buffers its rows here, and a thread sends the
 (cluster/recorder.py). Times are converted to that actor's clock.
 
 The thread sends one message per *round*, every `SEND_INTERVAL_S` or when it is woken, if there is anything to say. Each
-message also says whether more rows may come. So if this process is killed, the recorder knows that rows may be missing.
+message also says whether more rows may come. So if this process is killed, or the run ends while it is at work, the
+recorder knows that rows may be missing.
 
 A process that gives its operations due times is a *driver* of an experiment. A second thread records its stalls,
 because they would pass for slow answers of the store.
@@ -22,12 +23,13 @@ import secrets
 import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import RayError
 
-from raft_actors.client.shared_client import close_at_exit, end_clients
+from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_operations
 from raft_actors.clock import Wakeup
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, is_worker, result_of
@@ -53,6 +55,8 @@ COMPARE_S: Final = 10.0
 """Seconds between two comparisons of this machine's clock with the recorder's. Any drift adds to the error bound."""
 ROWS_WAITING_MAX: Final = 50_000
 """Rows that one process holds for the recorder; more are dropped and counted."""
+IDLE_FRAME: Final = "rpcs"
+"""Rows of this frame do not show that a process is at work, because even an idle watch makes calls."""
 
 
 class OpenWork(Protocol):
@@ -136,7 +140,7 @@ class RemoteRecorder:
         if row.get("t_intended") is not None:
             self._is_driver = True
         # Send the first row after a pause at once: this process may be killed any time.
-        if not self._more_may_come:
+        if not self._more_may_come and frame != IDLE_FRAME:
             self._wakeup.wake()
 
     def _compare(self, *, first: bool = False) -> None:
@@ -161,15 +165,17 @@ class RemoteRecorder:
         return not self.closed and sent.wait(timeout_s)
 
     def _send(self, *, is_last: bool) -> None:
-        """Sends the buffered rows. A message with rows announces that more may come, unless `is_last`.
+        """Sends the buffered rows. Unless `is_last`, announces more if there are rows or unfinished operations.
 
         For example, three rounds find 5 rows, no rows, and no rows. The first sends the rows, and announces more. The
         second sends an empty message, which withdraws the announcement. The third sends nothing, unless a heartbeat is
         due.
         """
         with self._sending, contextlib.suppress(RayError):
+            is_waiting = has_unfinished_operations(self.group)  # first, because an operation may end meanwhile
             rows, dropped = self._rows.take(), Counter(self._rows.dropped())
-            announced_more, self._more_may_come = self._more_may_come, bool(rows) and not is_last
+            is_at_work = is_waiting or any(frame != IDLE_FRAME for frame, _ in rows)
+            announced_more, self._more_may_come = self._more_may_come, is_at_work and not is_last
             newly_dropped, self._dropped = dropped - self._dropped, dropped
             if connection() != self._connection:
                 return  # the run belonged to an earlier Ray connection
@@ -235,10 +241,17 @@ def _recorders() -> list[RemoteRecorder]:
     return [recorder for reference in _RECORDERS.valuerefs() if (recorder := reference()) is not None]
 
 
-def close_recorders(group: str) -> None:
-    """Sends this process's remaining rows for the group, and closes its recorders."""
-    for recorder in _recorders():
-        if recorder.group == group:
+@contextlib.contextmanager
+def closing_recorders(group: str) -> Iterator[None]:
+    """Wraps the end of the group's run. This process's recorders close only after the block, because operations may
+    still end during it."""
+    recorders = [recorder for recorder in _recorders() if recorder.group == group]
+    try:
+        for recorder in recorders:
+            recorder.flush()
+        yield
+    finally:
+        for recorder in recorders:
             recorder.close()
 
 

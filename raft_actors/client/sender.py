@@ -285,6 +285,11 @@ class GroupClient:
         return self._batcher.generations
 
     @property
+    def has_unfinished_operations(self) -> bool:
+        """Whether an operation waits for its outcome, apart from a first attempt on the fast path. Takes no lock."""
+        return not self.closed and any(pool.begun_count > pool.over_count for pool in self._pools.values())
+
+    @property
     def is_own_thread(self) -> bool:
         """Whether the current thread sends calls or delivers answers, so that waiting in it would deadlock."""
         return self._sender.is_current or is_link_thread()

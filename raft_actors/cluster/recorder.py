@@ -28,7 +28,7 @@ from raft_actors.client.remote_recorder import (
     HEARTBEAT_S,
     LOG,
     SEND_INTERVAL_S,
-    close_recorders,
+    closing_recorders,
 )
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
@@ -70,7 +70,7 @@ from raft_actors.system import SYNC_DATA_CALL
 COLLECT_INTERVAL_S: Final = SAMPLE_INTERVAL_S
 """Seconds between two fetches of the members' events and gauges. If a member is killed, unfetched rows are lost."""
 LAST_ROWS_S: Final = 3 * SEND_INTERVAL_S
-"""Seconds that the recorder waits, when it closes, for other processes to send and confirm their last rows. Without
+"""Seconds that the recorder waits, when it closes, for all processes to send and confirm their last rows. Without
 those rows the checker could report a false violation, because other clients may have read the writes that the rows
 record."""
 LAST_SEEN_AFTER_S: Final = 5 * HEARTBEAT_S
@@ -125,6 +125,7 @@ class RunRecorder:
         """By sender: the run's time at which a durable actor's process last called `append_with_heartbeat`."""
         self._injectors = itertools.count(1)
         self._open_faults = OpenFaults()
+        self._has_ended = False
         self._closing = threading.Lock()
         self._stop = threading.Event()
         self._try_to_collect()  # a member records only after a first fetch, and the first operations need its rows
@@ -176,6 +177,8 @@ class RunRecorder:
             sender: Identifies the client's process.
             more_may_come: Whether rows could be lost if that process exited now.
         """
+        if self._has_ended:  # the closing writer would count these rows as dropped from a full buffer
+            return
         (self._unfinished.add if more_may_come else self._unfinished.discard)(sender)
         for frame, lines in written:
             self._writer.note_clock(frame, boot, bound_ns)
@@ -211,6 +214,7 @@ class RunRecorder:
                 self._thread.join(10.0)
                 self._try_to_collect()
                 self._record_last_seen(0.0)
+            self._has_ended = True
             self._writer.close(clients_cut_off=len(self._unfinished))
         return self.directory()
 
@@ -384,11 +388,10 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
     if actor is None and run is None:
         return None
     note_change()
-    close_recorders(group)
     directory: str | None = None
     try:
-        if actor is not None:
-            with contextlib.suppress(*ACTOR_ENDED):
+        with closing_recorders(group), contextlib.suppress(*ACTOR_ENDED):
+            if actor is not None:
                 directory = get(actor.close.remote(), timeout_s)
         if directory is not None:
             node = "the recorder's node" if run is None else f"node {run.node}"  # release 2.3 leaves no note

@@ -204,6 +204,36 @@ class TestARun:
         assert (run.ops["op"] == "put").sum() == 302
         assert analysis.check_run(run).judgement.value == "ok"
 
+    @pytest.mark.slow_cluster
+    @pytest.mark.parametrize("is_answered", [True, False], ids=["answered", "unanswered"])
+    def test_a_write_in_flight_at_the_runs_end_has_a_row_or_is_a_gap(
+        self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_answered: bool
+    ) -> None:
+        kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), faults=True).close()
+        store, injector = kv.connect(group_name, timeout_s=PATIENCE_S), faults.connect(group_name)
+        actor, rows = find_actor(recorder_name(group_name)), remote_recorder.find_recorder(group_name)
+        assert rows is not None
+        store.put("first", 0)
+        injector.drop(request=1)
+        put = store.submit_put("last", 0)
+
+        def close() -> Any:
+            if is_answered:
+                injector.heal()
+                put.result()
+            for _ in range(2):  # one round sends the rows, and the next says that no more will come
+                rows.send_now(PATIENCE_S)
+            return actor.close.remote()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(recorder, "find_actor", lambda _: SimpleNamespace(close=SimpleNamespace(remote=close)))
+            patch.setattr(ray, "kill", lambda *_, **__: None)
+            recorder.stop_recorder(group_name)
+        kv.shutdown(group_name)
+        run = analysis.load_run(*recorded(tmp_path))
+        assert ("last" in set(run.ops["key"])) == is_answered
+        assert any("still at work" in gap for gap in run.gaps) != is_answered
+
     def test_a_custom_state_machine_is_recorded_too(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with raft_actors.start(
             group_name, Tally, members=1, data_dir=data_dir, config=FAST, record_dir=str(tmp_path)

@@ -153,7 +153,10 @@ class TestFindRecorder:
         assert second is not first
         monkeypatch.setattr(remote_recorder, "connection", lambda: "another Ray")
         assert find_recorder("twice") not in (first, second)
-        remote_recorder.close_recorders("twice")
+        with remote_recorder.closing_recorders("twice"):
+            assert first is not None
+            assert not first.closed
+        assert first.closed
 
     def test_a_remote_recorder_that_stops_answering_raises_recorder_unreachable(
         self, monkeypatch: pytest.MonkeyPatch
@@ -209,6 +212,33 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     path = run.close()
     assert analysis.load_run(path).meta["clients_cut_off"] == cut_off
     client.close()
+
+
+def test_the_calls_of_an_idle_watch_leave_no_gap_even_while_the_run_closes(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
+    monkeypatch.setattr(recorder, "peers_of", lambda _: {})
+    monkeypatch.setattr(ray, "nodes", list)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
+    monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
+    run = RunRecorder("g", "created", 1, str(tmp_path), {})
+    client = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=run.append)), *run.join())
+    shut = run._writer._buffer.shut
+
+    def poll() -> None:
+        client.record("rpcs", {"t_send": 1, "src": "c", "dst": "s0", "method": "watch", "outcome": "ok"})
+        client._send(is_last=False)
+
+    def shut_and_poll() -> None:
+        shut()
+        poll()
+
+    poll()
+    monkeypatch.setattr(run._writer._buffer, "shut", shut_and_poll)
+    loaded = analysis.load_run(run.close())
+    client.close()
+    assert (len(loaded.rpcs), loaded.gaps) == (1, [])
 
 
 def test_a_durable_actor_whose_call_hangs_is_seen_until_the_end(
