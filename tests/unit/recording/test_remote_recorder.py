@@ -227,7 +227,7 @@ def test_the_calls_of_an_idle_watch_leave_no_gap_even_while_the_run_closes(
     shut = run._writer._buffer.shut
 
     def poll() -> None:
-        client.record("rpcs", {"t_send": 1, "src": "c", "dst": "s0", "method": "watch", "outcome": "ok"})
+        client.record("rpcs", {"t_sent": 1, "src": "c", "dst": 0, "method": "watch", "outcome": "ok"})
         client._send(is_last=False)
 
     def shut_and_poll() -> None:
