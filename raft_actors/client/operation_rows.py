@@ -80,6 +80,17 @@ def unchecked_due_at(time_s: float | None) -> Iterator[None]:
         _DUE_NS.reset(token)
 
 
+def _overdue_ns(due_ns: int, now_ns: int) -> int:
+    """Raises `ConfigError` for a time in the client's future, which `due_at` has checked by another clock."""
+    overdue_ns = now_ns - due_ns
+    if overdue_ns < -EARLY_S_MAX * 1e9:
+        raise ConfigError(
+            "the due time is not of this client's clock, so the operation was not sent: for a simulated client, "
+            "use sim.due_at with a time from sim.now_s"
+        )
+    return max(0, overdue_ns)
+
+
 def _step_value(name: str, value: object) -> object:
     """Returns a parameter of a step as JSON holds it."""
     value = plain(value)
@@ -132,7 +143,8 @@ class Records:
         if not self.recorder.enabled:
             return None
         process = self._runtime.process_id()
-        # The recorder's clock is read second, so `t_invoke` is never too early: that would weaken the checker.
+        # The recorder's clock is read second, so no time is too early. An early `t_invoke` would weaken the checker,
+        # and an early `t_intended` could precede the operation's step.
         now_ns, due_ns = self._runtime.now_ns(), _DUE_NS.get()
         encoding_ns = 0 if called_ns is None else now_ns - called_ns
         t_invoke = self.recorder.now_ns() - encoding_ns
@@ -141,21 +153,11 @@ class Records:
             "op_id": op_id,
             "client": self.label or f"client-{process}",
             "op": op,
-            "t_intended": None if due_ns is None else t_invoke - self._overdue_ns(due_ns + encoding_ns),
+            "t_intended": None if due_ns is None else t_invoke - _overdue_ns(due_ns + encoding_ns, now_ns),
             "t_invoke": t_invoke,
             **asked(),
         }
         return partial(self._ended, row, measure, now_ns, encoding_ns)
-
-    def _overdue_ns(self, due_ns: int) -> int:
-        """Raises `ConfigError` for a time in the client's future, which `due_at` has checked by another clock."""
-        overdue_ns = self._runtime.now_ns() - due_ns
-        if overdue_ns < -EARLY_S_MAX * 1e9:
-            raise ConfigError(
-                "the due time is not of this client's clock, so the operation was not sent: for a simulated client, "
-                "use sim.due_at with a time from sim.now_s"
-            )
-        return max(0, overdue_ns)
 
     def _ended(
         self, row: Row, measure: Measure, encoded_ns: int, encoding_ns: int, result: Result, report: OperationReport
