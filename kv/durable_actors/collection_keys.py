@@ -29,13 +29,14 @@ import hashlib
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raft_actors._version import __version__
 from raft_actors.kv.durable_actors.layout import ENTITIES, ActorNotes, damaged
 
 PLANS: Final = ".durable/collections/"
 STATUSES: Final = ".durable/hosts/"
 
-PROTOCOL: Final = 3
-"""Hosts and callers work together only if they have the same number. Release 2.0 has 0, and each later one adds 1."""
+PROTOCOL: Final = __version__
+"""Hosts and callers work together only if they run the same release, like a store and its clients."""
 
 MethodKind: TypeAlias = Literal["call", "stream", "resumable"]
 """A generator is a "stream". Any other method is "resumable" if it has `kv.resumable`, and otherwise a "call"."""
@@ -90,8 +91,8 @@ class CollectionPlan:
     """The most unfinished calls that one caller may have of one entity. -1: no limit."""
     earlier: tuple[tuple[str, int], ...] = ()
     """The earlier generations that had running hosts at this deployment, each with its number of hosts."""
-    protocol: int = 0
-    """The `PROTOCOL` of the hosts."""
+    protocol: str | int = 0
+    """The `PROTOCOL` of the hosts. Releases before 2.5 have stored a number."""
 
     @property
     def generations(self) -> tuple[tuple[str, int], ...]:

@@ -23,7 +23,14 @@ from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-COMMITS = {"1.0.0": "840eff2c", "1.1.0": "85a771dd", "2.0.0": "260d569c", "2.1.0": "0d6d9bcd", "2.2.0": "135b44ad"}
+COMMITS = {
+    "1.0.0": "840eff2c",
+    "1.1.0": "85a771dd",
+    "2.0.0": "260d569c",
+    "2.1.0": "0d6d9bcd",
+    "2.2.0": "135b44ad",
+    "2.4.0": "c53b865f",
+}
 
 
 def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
@@ -304,7 +311,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.2.0"])
+@pytest.mark.parametrize("old_release", ["2.2.0", "2.4.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:

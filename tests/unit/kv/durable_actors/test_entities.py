@@ -932,11 +932,11 @@ def test_stop_on_the_event_loop_of_its_own_host_raises_and_its_advice_works() ->
 
 
 @pytest.mark.parametrize("replace", [False, True])
-@pytest.mark.parametrize("release", ["2.0", "2.2"])
+@pytest.mark.parametrize("release", ["2.0", "2.4"])
 def test_hosts_of_an_earlier_release_have_to_be_stopped_first(release: str, replace: bool, store: kv.Client) -> None:
     get(kv.entities(Account, "bank")["ann"].add.remote())
     plan, newer = store.get(PLANS + "bank"), ("protocol", "earlier", "graceful_shutdown_timeout_s")
-    plans = {"2.0": {name: value for name, value in plan.items() if name not in newer}, "2.2": plan | {"protocol": 2}}
+    plans = {"2.0": {name: value for name, value in plan.items() if name not in newer}, "2.4": plan | {"protocol": 3}}
     unreserved(store).put(PLANS + "bank", plans[release])
     with pytest.raises(kv.errors.IncompatibleVersion, match=r"kv\.types\.Entities\('default', 'bank'\)\.stop\(\)"):
         kv.entities(Account, "bank", replace=replace)
