@@ -155,7 +155,9 @@ def require_ray() -> None:
             "this process is connected through Ray Client (ray://), where only start, connect, status and "
             "shutdown work: make this call in a task or an actor, to which you can pass the store's client"
         )
-    if IS_DISCONNECTING.is_set() or not ray.is_initialized():
+    if IS_DISCONNECTING.is_set():
+        raise UnsupportedEnvironment("Ray is shutting down in this process: make this call before ray.shutdown()")
+    if not ray.is_initialized():
         raise UnsupportedEnvironment("no Ray in this process: call ray.init() or ray.init(address='auto') first")
 
 

@@ -6,7 +6,7 @@ cluster, `around_disconnect` takes three steps before Ray disconnects:
 
 1. Run the hooks of `before_disconnect`, which still have Ray. They drop references and end threads.
 2. Make `connection()` return None (actors.py).
-3. Wait for the threads that are inside `with IN_USE:`.
+3. Wait for the other threads that are inside `with IN_USE:`.
 
 A background thread enters `IN_USE`, checks `connection()`, and only then calls Ray. So does a public call, through
 `head_timeout`. If the thread has entered before step 2, step 3 waits for it. Otherwise the thread finds no connection.
@@ -19,7 +19,9 @@ import contextlib
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
+from types import TracebackType
 from typing import Final
 
 LOG: Final = logging.getLogger(__name__)
@@ -29,16 +31,20 @@ WAIT_S: Final = 5.0
 
 IS_DISCONNECTING: Final = threading.Event()
 _HOOKS: Final[list[Callable[[], None]]] = []
-_USES: Final[list[None]] = []
-"""One item for each open `IN_USE` block."""
+_USES: Final[list[int]] = []
+"""The thread id of each open `IN_USE` block."""
 
 
 class _InUse(contextlib.ContextDecorator):
     def __enter__(self) -> None:
-        _USES.append(None)
+        _USES.append(threading.get_ident())
 
-    def __exit__(self, *_: object) -> None:
-        _USES.pop()
+    def __exit__(self, _type: object, _error: object, trace: TracebackType | None) -> None:
+        try:
+            if trace is not None and IS_DISCONNECTING.is_set():
+                traceback.clear_frames(trace)  # or the error would keep Ray's references until Ray is half gone
+        finally:
+            _USES.remove(threading.get_ident())
 
 
 IN_USE: Final = _InUse()
@@ -64,7 +70,8 @@ def around_disconnect() -> Iterator[None]:
     IS_DISCONNECTING.set()
     try:
         until_s = time.monotonic() + WAIT_S
-        while _USES and time.monotonic() < until_s:
+        this_thread = {threading.get_ident()}  # a signal handler may shut Ray down inside this thread's own block
+        while set(_USES) - this_thread and time.monotonic() < until_s:
             time.sleep(0.001)
         yield
     finally:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+import time
+import weakref
 from unittest import mock
 
 import pytest
@@ -39,7 +41,7 @@ def test_a_shutdown_waits_for_a_public_call_and_rejects_the_next(monkeypatch: py
     with actors.head_timeout():
         shutdown.start()
         until(lambda: disconnect.called or disconnecting.IS_DISCONNECTING.is_set())
-        with pytest.raises(UnsupportedEnvironment, match="no Ray"):
+        with pytest.raises(UnsupportedEnvironment, match="shutting down"):
             actors.require_ray()
         assert not disconnect.called
     shutdown.join()
@@ -48,8 +50,31 @@ def test_a_shutdown_waits_for_a_public_call_and_rejects_the_next(monkeypatch: py
 
 def test_a_thread_that_hangs_in_ray_does_not_hold_the_shutdown_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disconnecting, "WAIT_S", 0.01)
-    with disconnecting.IN_USE, disconnecting.around_disconnect():
-        assert disconnecting.IS_DISCONNECTING.is_set()
+    disconnect = mock.Mock()
+    shutdown = threading.Thread(target=disconnecting.around_disconnect()(disconnect))
+    with disconnecting.IN_USE:
+        shutdown.start()
+        shutdown.join()
+    assert disconnect.called
+
+
+def test_a_shutdown_in_a_signal_handler_does_not_wait_for_its_own_thread() -> None:
+    with mock.patch.object(disconnecting, "time", wraps=time) as clock, disconnecting.IN_USE:
+        disconnecting.around_disconnect()(clock.sleep.assert_not_called)()
+
+
+def test_the_error_of_an_interrupted_call_keeps_no_references() -> None:
+    references = []
+
+    def call() -> None:
+        reference = {"stands for an ObjectRef"}
+        references.append(weakref.ref(reference))
+        raise ValueError("interrupted")
+
+    with disconnecting.around_disconnect(), pytest.raises(ValueError, match="interrupted") as raised:
+        disconnecting.IN_USE(call)()
+    assert raised.value.__traceback__ is not None
+    assert references[0]() is None
 
 
 def test_a_hook_that_fails_stops_neither_the_others_nor_the_shutdown(
