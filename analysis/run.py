@@ -198,7 +198,7 @@ def clients_cut_off(run: Run) -> list[str]:
     if not (count := run.meta.get("clients_cut_off")):
         return []
     who = "1 client process was" if count == 1 else f"{count} client processes were"
-    return [f"{who} killed, or still at work at the end: the last operations may have no rows"]
+    return [f"{who} killed, or still at work when the run ended, so the last writes may have no rows"]
 
 
 @cached

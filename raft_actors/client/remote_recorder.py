@@ -29,7 +29,7 @@ from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import RayError
 
-from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_operations
+from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
 from raft_actors.clock import Wakeup
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, is_worker, result_of
@@ -37,7 +37,7 @@ from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.process import StallGauge
 from raft_actors.recording.recorder import RowBuffer, RunClock, compare
-from raft_actors.recording.schema import INT64_MIN, STALL, STALL_MS_MIN, Row
+from raft_actors.recording.schema import INT64_MIN, STALL, STALL_MS_MIN, WRITE_OPS, Row
 from raft_actors.system import boot_id
 
 if TYPE_CHECKING:  # the caller of a store that is not recorded need not load it
@@ -55,8 +55,11 @@ COMPARE_S: Final = 10.0
 """Seconds between two comparisons of this machine's clock with the recorder's. Any drift adds to the error bound."""
 ROWS_WAITING_MAX: Final = 50_000
 """Rows that one process holds for the recorder; more are dropped and counted."""
-IDLE_FRAME: Final = "rpcs"
-"""Rows of this frame do not show that a process is at work, because even an idle watch makes calls."""
+
+
+def _shows_work(frame: str, row: Row) -> bool:
+    """Whether the row's process is at work. Reads and RPCs do not show that, because even an idle process may poll."""
+    return row.get("op") in WRITE_OPS if frame == "ops" else frame != "rpcs"
 
 
 class OpenWork(Protocol):
@@ -91,6 +94,8 @@ class RemoteRecorder:
         """Counts of dropped rows already reported to the recorder actor."""
         self._name = secrets.token_hex(6)
         """Identifies this process in its messages."""
+        self._has_worked = False
+        """Whether a row since the last round has shown work."""
         self._more_may_come = False
         """Whether the last message to the recorder actor announced more rows."""
         self._heartbeat_at_s = math.inf
@@ -139,9 +144,10 @@ class RemoteRecorder:
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
         if row.get("t_intended") is not None:
             self._is_driver = True
-        # Send the first row after a pause at once: this process may be killed any time.
-        if not self._more_may_come and frame != IDLE_FRAME:
-            self._wakeup.wake()
+        if _shows_work(frame, row):
+            self._has_worked = True
+            if not self._more_may_come:  # announce the work at once: this process may be killed any time
+                self._wakeup.wake()
 
     def _compare(self, *, first: bool = False) -> None:
         """Corrects the clock; the drift since the last comparison adds to its error bound."""
@@ -165,16 +171,16 @@ class RemoteRecorder:
         return not self.closed and sent.wait(timeout_s)
 
     def _send(self, *, is_last: bool) -> None:
-        """Sends the buffered rows. Unless `is_last`, announces more if there are rows or unfinished operations.
+        """Sends the buffered rows. Unless `is_last`, announces more rows while this process is at work.
 
-        For example, three rounds find 5 rows, no rows, and no rows. The first sends the rows, and announces more. The
+        For example, three rounds find 5 puts, no rows, and no rows. The first sends the rows, and announces more. The
         second sends an empty message, which withdraws the announcement. The third sends nothing, unless a heartbeat is
         due.
         """
         with self._sending, contextlib.suppress(RayError):
-            is_waiting = has_unfinished_operations(self.group)  # first, because an operation may end meanwhile
+            is_waiting = has_unfinished_writes(self.group)  # first, because a write may end meanwhile
+            is_at_work, self._has_worked = is_waiting or self._has_worked, False
             rows, dropped = self._rows.take(), Counter(self._rows.dropped())
-            is_at_work = is_waiting or any(frame != IDLE_FRAME for frame, _ in rows)
             announced_more, self._more_may_come = self._more_may_come, is_at_work and not is_last
             newly_dropped, self._dropped = dropped - self._dropped, dropped
             if connection() != self._connection:

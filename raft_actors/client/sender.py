@@ -285,9 +285,10 @@ class GroupClient:
         return self._batcher.generations
 
     @property
-    def has_unfinished_operations(self) -> bool:
-        """Whether an operation waits for its outcome, apart from a first attempt on the fast path. Takes no lock."""
-        return not self.closed and any(pool.begun_count > pool.over_count for pool in self._pools.values())
+    def has_unfinished_writes(self) -> bool:
+        """Whether a write waits for its outcome, apart from a first attempt on the fast path. Takes no lock."""
+        pools = (pool for kind, pool in self._pools.items() if kind.is_command)
+        return not self.closed and any(pool.begun_count > pool.over_count for pool in pools)
 
     @property
     def is_own_thread(self) -> bool:

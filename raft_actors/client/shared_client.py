@@ -227,10 +227,10 @@ class Requester:
         )
 
 
-def has_unfinished_operations(group: str) -> bool:
-    """Whether an operation of this process waits for the group. Takes no lock, because a slow connect may hold it."""
+def has_unfinished_writes(group: str) -> bool:
+    """Whether a write of this process waits for the group. Takes no lock, because a slow connect may hold it."""
     entries = _process.entries.copy()
-    return any(entry.group_client.has_unfinished_operations for key, entry in entries.items() if key[0] == group)
+    return any(entry.group_client.has_unfinished_writes for key, entry in entries.items() if key[0] == group)
 
 
 def end_clients(group: str, *, keep_unflushed: bool = False) -> None:

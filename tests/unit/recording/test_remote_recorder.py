@@ -214,7 +214,7 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     client.close()
 
 
-def test_the_calls_of_an_idle_watch_leave_no_gap_even_while_the_run_closes(
+def test_the_polls_of_an_idle_process_leave_no_gap_even_while_the_run_closes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
@@ -228,6 +228,7 @@ def test_the_calls_of_an_idle_watch_leave_no_gap_even_while_the_run_closes(
 
     def poll() -> None:
         client.record("rpcs", {"t_sent": 1, "src": "c", "dst": 0, "method": "watch", "outcome": "ok"})
+        client.record("ops", {"op_id": "c-1", "client": "c", "op": "get", "status": "ok", "t_invoke": 1, "t_return": 2})
         client._send(is_last=False)
 
     def shut_and_poll() -> None:
