@@ -13,7 +13,7 @@ import pytest
 import ray
 from ray._raylet import UniqueID
 
-from tests.support.cluster.world import eventually, forkservers
+from tests.support.cluster.world import FOR_WORKERS, eventually, forkservers
 
 pytestmark = pytest.mark.cluster
 
@@ -49,6 +49,25 @@ def test_a_fork_does_not_belong_to_the_job_that_used_the_server_first(ray_cluste
         runtime_env = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": server}}
         subprocess.run([sys.executable, "-c", SHORT_JOB, address, json.dumps(runtime_env)], check=True, timeout=60)
         worker = Worker.options(runtime_env=runtime_env).remote()
+        parent, _ = ray.get(worker.drawn.remote(), timeout=60)
+        assert server in psutil.Process(parent).cmdline()
+
+
+SHORT_RAYLET = """
+import os, sys, fork_client
+os.environ["RAY_RAYLET_PID"] = str(os.getpid())
+server, sys.argv = sys.argv[1], [os.devnull]
+fork_client.run_in_fork(server)
+"""
+
+
+@pytest.mark.long
+def test_a_fork_outlives_the_raylet_that_used_the_server_first(ray_cluster: None) -> None:
+    """With Ray 2.56, the loss of one node would otherwise end the workers of the other nodes."""
+    with forkservers(1) as server:
+        eventually(Path(server).exists)
+        subprocess.run([sys.executable, "-c", SHORT_RAYLET, server], cwd=FOR_WORKERS, check=True, timeout=60)
+        worker = Worker.options(runtime_env={"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": server}}).remote()
         parent, _ = ray.get(worker.drawn.remote(), timeout=60)
         assert server in psutil.Process(parent).cmdline()
 

@@ -98,10 +98,7 @@ def forkservers(count: int) -> Iterator[str]:
 
 @contextlib.contextmanager
 def forking_variables() -> Iterator[dict[str, str]]:
-    """Yields the variables with which a program's own local Ray takes its workers from a fork server.
-
-    Use them for only one Ray. With Ray 2.56, every fork exits once the raylet of the server's first request is gone.
-    """
+    """Yields the variables with which a program's own local Ray takes its workers from a fork server."""
     with forkservers(1) as address:
         yield {
             "RAFT_ACTORS_TEST_FORKSERVERS": address,
