@@ -138,8 +138,8 @@ class CollectionRoute(ABC):
             raise no_method(plan, method)
         if not plan.hosts:
             raise self.no_hosts()
-        if plan.protocol != PROTOCOL:
-            raise self.other_release()
+        if plan.protocol != PROTOCOL:  # after a restore on a new cluster, the plan has outlived its hosts
+            raise self.other_release() if any(map(self.has_hosts, plan.generations)) else self.no_hosts()
         return plan
 
     def plan_for_message(self, method: str) -> CollectionPlan | None:

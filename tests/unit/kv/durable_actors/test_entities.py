@@ -947,6 +947,16 @@ def test_hosts_of_an_earlier_release_have_to_be_stopped_first(release: str, repl
     assert get(kv.entities(Account, "bank")["ann"].add.remote()) == 2
 
 
+def test_a_restored_plan_of_an_earlier_release_only_lacks_its_hosts(store: kv.Client) -> None:
+    bank = kv.entities(Account, "bank")
+    plan = store.get(PLANS + "bank")
+    bank.stop()
+    unreserved(store).put(PLANS + "bank", plan | {"protocol": 3})
+    with pytest.raises(kv.errors.DurableActorError, match="no running host"):
+        bank["ann"].add.remote()
+    assert get(kv.entities(Account, "bank")["ann"].add.remote()) == 1
+
+
 @pytest.mark.quick
 def test_a_second_stop_completes_an_interrupted_one(monkeypatch: pytest.MonkeyPatch) -> None:
     route: Any = kv.entities(Account, "bank")._route
