@@ -117,8 +117,7 @@ class Run:
     @property
     def gaps(self) -> list[str]:
         """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none."""
-        processes = [*_actor_gaps(self)] or clients_cut_off(self)  # a killed durable actor is such a client too
-        return [*trimming(self), *gaps_of(self, FRAMES), *processes, *void(self)]
+        return [*trimming(self), *gaps_of(self, FRAMES), *_actor_gaps(self), *clients_cut_off(self), *void(self)]
 
     @property
     def ineffective(self) -> list[str]:

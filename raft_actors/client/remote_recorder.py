@@ -58,8 +58,10 @@ ROWS_WAITING_MAX: Final = 50_000
 
 
 def _shows_work(frame: str, row: Row) -> bool:
-    """Whether the row's process is at work. Reads and RPCs do not show that, because even an idle process may poll."""
-    return row.get("op") in WRITE_OPS if frame == "ops" else frame != "rpcs"
+    """Whether the row's process is at work. Even an idle process polls, with reads and RPCs, and may stall."""
+    if frame == "ops":
+        return row.get("op") in WRITE_OPS
+    return frame != "rpcs" and row.get("kind") != STALL
 
 
 class OpenWork(Protocol):

@@ -287,8 +287,8 @@ class GroupClient:
     @property
     def has_unfinished_writes(self) -> bool:
         """Whether a write waits for its outcome, apart from a first attempt on the fast path. Takes no lock."""
-        pools = (pool for kind, pool in self._pools.items() if kind.is_command)
-        return not self.closed and any(pool.begun_count > pool.over_count for pool in pools)
+        pool = self._pools[OperationKind.COMMAND]  # urgent commands only renew and release leases
+        return not self.closed and pool.begun_count > pool.over_count
 
     @property
     def is_own_thread(self) -> bool:

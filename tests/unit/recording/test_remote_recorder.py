@@ -210,7 +210,8 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     assert arrived.get(timeout=20.0)
     assert not rests or not arrived.get(timeout=20.0)
     path = run.close()
-    assert analysis.load_run(path).meta["clients_cut_off"] == cut_off
+    loaded = analysis.load_run(path)
+    assert loaded.meta["clients_cut_off"] == len(loaded.gaps) == cut_off
     client.close()
 
 
@@ -229,6 +230,7 @@ def test_the_polls_of_an_idle_process_leave_no_gap_even_while_the_run_closes(
     def poll() -> None:
         client.record("rpcs", {"t_sent": 1, "src": "c", "dst": 0, "method": "watch", "outcome": "ok"})
         client.record("ops", {"op_id": "c-1", "client": "c", "op": "get", "status": "ok", "t_invoke": 1, "t_return": 2})
+        client.record("events", {"time": 1, "kind": "stall", "details": {"process": "driver", "ms": 300, "cpu_ms": 0}})
         client._send(is_last=False)
 
     def shut_and_poll() -> None:
