@@ -95,7 +95,7 @@ class RayPeer(Peer):
         """Returns a snapshot slice (protocol/slices.py) and its bytes or a reference to them; None if the snapshot is
         gone.
 
-        Lagging peers and the co-located server call this.
+        Lagging peers and the co-located server call this. The base class only reads the file, through slice_server.py.
         """
         if (found := super().read_snapshot(request)) is None:
             return None
