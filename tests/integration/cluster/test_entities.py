@@ -693,6 +693,30 @@ def test_a_recorded_run_has_each_death_of_a_host(group_name: str, data_dir: str,
     assert is_of_actors(run.ops).all()
 
 
+@pytest.mark.slow_cluster
+def test_stopped_hosts_leave_no_gap_in_a_recorded_run(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    store = kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path), start_timeout_s=PATIENCE_S)
+
+    @kv.durable(store=group_name)
+    class Session:
+        def __init__(self, user: str) -> None:
+            self.user = user
+
+        def open(self) -> None: ...
+
+        def __ray_shutdown__(self) -> None:
+            kv.connect(group_name).put(self.user, "closed")
+
+    sessions = kv.entities(Session, "recorded", hosts=1)
+    get(sessions["ann"].open.remote())
+    sessions.stop()
+    assert store.get("ann") == "closed"
+    kv.shutdown(group_name)
+    run = analysis.load_run(next(tmp_path.rglob("meta.json")).parent)
+    assert run.gaps == []
+    assert list(run.ops.loc[run.ops["key"] == "ann", "op"].sort_values()) == ["get", "put"]
+
+
 @pytest.mark.long
 def test_a_deactivation_a_deployment_and_a_stop_each_run_the_hook(name: str, tmp_path: Path) -> None:
     @kv.durable(store=STORE)

@@ -303,6 +303,7 @@ class Host(ABC):
         self._stop_delivering()
         self._reporter.close()
         await self._activations.deactivations.wait_for_all()
+        await self._reporter.send_last_rows()
 
     # -- where a call runs --------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ A *recorded run* is the set of tables that a store with `record_dir` writes for 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import threading
@@ -71,6 +72,8 @@ class HostReporter:
         self._reported_s = -math.inf
         self._recorded: dict[str, int] = {}
         """The collection's counts that were last written into the recorded run."""
+        self._remote: RemoteRecorder | None = None
+        """Sends this process's rows to the recorder's actor, in batches. Set when a recorded host begins to serve."""
         self._metrics: ActorMetrics | None = None
         # Only a Ray actor has metrics, unlike a test's host in memory, and only with `prometheus_client` installed.
         if process.has_own_process and are_served():
@@ -82,6 +85,11 @@ class HostReporter:
         """Lets the reporting thread end."""
         self._closed.set()
 
+    async def send_last_rows(self) -> None:
+        """Tells the recorder that no more rows will come. Otherwise the kill that follows would be a gap in the run."""
+        if self._remote is not None:
+            await asyncio.to_thread(self._remote.flush)
+
     def record_service(self, kind: str) -> None:
         """Records that the host begins or ends to serve. host.py passes the `kind` `HOST_START` when it finds itself in
         the plan, and `HOST_STOP` when the plan no longer names it, or when it closes.
@@ -89,9 +97,8 @@ class HostReporter:
         Waits briefly for the recorder, because the process may be killed next: by its first call, or by `stop`."""
         recorder = recorder_of(self._activations.shared.connection().store)
         if recorder.enabled:
-            # A `RemoteRecorder` sends its rows to the recorder's actor in batches. "sender" is this process's name in
-            # its heartbeats, which show until when the process has lived.
-            remote = recorder if isinstance(recorder, RemoteRecorder) else None
+            # "sender" is this process's name in its heartbeats, which show until when the process has lived.
+            self._remote = remote = recorder if isinstance(recorder, RemoteRecorder) else None
             details = self._names | {"generation": self._plan.generation, "host": self._index}
             details["sender"] = remote.begin_heartbeats() if remote else self._actor_id
             recorder.record("events", {"time": recorder.now_ns(), "kind": kind, "details": details})
