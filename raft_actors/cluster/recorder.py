@@ -213,10 +213,17 @@ class RunRecorder:
                 time.sleep(LAST_ROWS_S)
                 self._thread.join(10.0)
                 self._try_to_collect()
+                self._wait_for_clients()
                 self._record_last_seen(0.0)
             self._has_ended = True
             self._writer.close(clients_cut_off=len(self._unfinished))
         return self.directory()
+
+    def _wait_for_clients(self) -> None:
+        """Waits briefly until no client is at work, so that a periodic write, such as a status report, is no gap."""
+        until_s = time.monotonic() + 2 * LAST_ROWS_S
+        while self._unfinished and time.monotonic() < until_s:
+            time.sleep(0.01)
 
     def _collect_for_ever(self) -> None:
         while not self._stop.wait(COLLECT_INTERVAL_S):

@@ -191,6 +191,22 @@ class TestARun:
         assert (verdict.judgement.value, verdict.reasons, verdict.call_count) == ("ok", (), 31)
 
     @pytest.mark.slow_cluster
+    def test_close_sends_the_rows_of_a_worker_that_ends_with_its_task(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
+        @ray.remote(num_cpus=0, max_calls=1)
+        def write(store: kv.Client) -> None:
+            for number in range(30):
+                store.put("count", number)
+            store.close()
+
+        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
+            ray.get(write.remote(store), timeout=PATIENCE_S)
+        kv.shutdown(group_name)
+        run = analysis.load_run(*recorded(tmp_path))
+        assert (len(run.ops), run.gaps) == (30, [])
+
+    @pytest.mark.slow_cluster
     def test_writes_in_flight_at_ray_shutdown_have_rows(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
             command = [sys.executable, "-c", DISCONNECTING_DRIVER, ray.get_runtime_context().gcs_address, group_name]

@@ -215,6 +215,19 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     client.close()
 
 
+def test_the_run_waits_for_a_client_that_is_about_to_finish(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(recorder, "peers_of", lambda _: {})
+    monkeypatch.setattr(ray, "nodes", list)
+    run = RunRecorder("g", "created", 1, str(tmp_path), {})
+    more_may_come = iter([True, True, False])
+
+    def sleep(_: float) -> None:
+        run.append([], {}, "boot", 0, "client", next(more_may_come))
+
+    monkeypatch.setattr(recorder, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: 0.0))
+    assert analysis.load_run(run.close()).gaps == []
+
+
 def test_the_polls_of_an_idle_process_leave_no_gap_even_while_the_run_closes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
