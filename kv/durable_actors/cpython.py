@@ -157,8 +157,10 @@ def stack_of(thread: threading.Thread) -> traceback.StackSummary:
 
 def variables_of_thread(thread: threading.Thread) -> list[Any]:
     """Returns the values of the local variables of all functions that the thread is in."""
-    frames = _outwards(sys._current_frames().get(thread.ident or 0))
-    return [value for frame in frames for value in list(frame.f_locals.values())]
+    innermost = sys._current_frames().get(thread.ident or 0)
+    if thread not in threading.enumerate():  # it has ended, and another thread may have got its id
+        return []
+    return [value for frame in _outwards(innermost) for value in list(frame.f_locals.values())]
 
 
 def variables_of_coroutine(coroutine: object) -> Iterable[Any]:

@@ -37,6 +37,7 @@ import pandas as pd
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.start import holders
 from raft_actors.kv.durable_actors.state.objects import kinds
 from tests.support.kv.durable import DurableRig, after, live, on_a_loop, settle
@@ -623,6 +624,16 @@ def test_dropping_a_thread_of_init_warns_and_the_advice_keeps_it_stopped(
     assert "no longer holds" not in caplog.text
     actor.set(thread=None)
     assert re.search(r"Subject\.thread no longer holds the thread.*start the thread in __setstate__", caplog.text)
+
+
+def test_an_ended_thread_holds_nothing_of_the_thread_that_has_got_its_id() -> None:
+    """Otherwise a short thread during `__init__` would seem to share the state of a neighbouring entity's load."""
+    ended, state = threading.Thread(), ["of this thread"]
+    ended.start()
+    ended.join()
+    assert any(value is state for value in cpython.variables_of_thread(threading.current_thread()))
+    with patch.object(ended, "_ident", threading.get_ident()):
+        assert not cpython.variables_of_thread(ended)
 
 
 def test_a_resource_that_an_earlier_class_has_saved_gives_way_to_that_of_init(block: Any) -> None:
