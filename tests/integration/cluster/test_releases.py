@@ -226,7 +226,8 @@ import time
 class Clock:
     def __init__(self, name):
         self.ticks, self.paid = [], 0
-        kv.send(self.tick, 0, timer="tick")
+        if name == "ann":
+            kv.send(self.tick, 0, timer="tick")
         kv.send(self.pay, "tomorrow", delay_s=86400, timer="tomorrow")
     def tick(self, number):
         kv.send(self.tick, number + 1, delay_s=0.5, timer="tick")
@@ -253,6 +254,8 @@ kv.start("prod", members=1, storage_path=ARCHIVE, start_timeout_s=None).put("ord
 for name in ("clocks", "forgotten"):
     ray.get(kv.entities(Clock, name, hosts=1)["ann"].pay.remote("order-1"))
     ticks_after_three_more(name)
+# An idle entity stays in memory for its hook. Ann is discarded if the store's shutdown interrupts one of her ticks.
+ray.get(kv.entities(Clock, "forgotten", hosts=1)["cid"].pay.remote("order-1"))
 kv.entities(Clock, "clocks", hosts=1).stop()
 """
 CLOCKS_AFTER = """
