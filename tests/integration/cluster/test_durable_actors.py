@@ -23,6 +23,7 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownStore, kv
+from raft_actors.archive.folder import TEMPORARY
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.durable_actors.cli.findings import start_findings, stored_findings
@@ -417,7 +418,8 @@ def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     assert sorted(get([counter.add.remote() for _ in range(8)])) == list(range(1, 9))
     pid = get(counter.pid.remote())
     store.flush(timeout_s=PATIENCE_S)
-    shutil.copytree(tmp_path / "copy", tmp_path / "earlier")
+    being_written = shutil.ignore_patterns(f"{TEMPORARY}*")  # such as the keeper's next heartbeat
+    shutil.copytree(tmp_path / "copy", tmp_path / "earlier", ignore=being_written)
     assert get(counter.add.remote()) == 9
     kv.shutdown(group_name)
 

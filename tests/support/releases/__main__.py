@@ -15,6 +15,7 @@ import ray
 from packaging.version import Version
 
 from raft_actors import kv
+from raft_actors.archive.folder import TEMPORARY
 from raft_actors.cluster.caller.lifecycle import member_rows
 from tests.support.releases import FOLDER, NAME, ReleaseData, guests
 from tests.support.releases.replay import format_numbers, histories, outcomes, vocabulary
@@ -55,7 +56,7 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
     os.kill(member.pid, signal.SIGSTOP)  # its files are now as a crash would leave them
     try:
         shutil.copytree(live.data_dir / NAME / "0", kept.data_dir / NAME / "0", ignore=shutil.ignore_patterns("LOCK"))
-        shutil.copytree(live.storage_path, kept.storage_path)
+        shutil.copytree(live.storage_path, kept.storage_path, ignore=shutil.ignore_patterns(f"{TEMPORARY}*"))
     finally:
         os.kill(member.pid, signal.SIGCONT)
     workload.close()
