@@ -196,10 +196,9 @@ def clients_cut_off(run: Run) -> list[str]:
     """Returns a sentence if client processes have not confirmed their last rows."""
     if not (count := run.meta.get("clients_cut_off")):
         return []
-    who = "1 client process" if count == 1 else f"{count} client processes"
     return [
-        f"the last writes of {who} may have no rows: a client was still at work when the run ended, or its process "
-        "ended before its close()"
+        f"the last writes of {counted(count, 'client process', 'client processes')} may have no rows: a client was "
+        "still at work when the run ended, or its process ended before it called close()"
     ]
 
 

@@ -98,12 +98,12 @@ class HostReporter:
         recorder = recorder_of(self._activations.shared.connection().store)
         if recorder.enabled:
             # "sender" is this process's name in its heartbeats, which show until when the process has lived.
-            self._remote = remote = recorder if isinstance(recorder, RemoteRecorder) else None
+            self._remote = recorder if isinstance(recorder, RemoteRecorder) else None
             details = self._names | {"generation": self._plan.generation, "host": self._index}
-            details["sender"] = remote.begin_heartbeats() if remote else self._actor_id
+            details["sender"] = self._remote.begin_heartbeats() if self._remote else self._actor_id
             recorder.record("events", {"time": recorder.now_ns(), "kind": kind, "details": details})
-            if remote:
-                remote.send_now(WAIT_S_MAX)
+            if self._remote:
+                self._remote.send_now(WAIT_S_MAX)
 
     def _keep_reporting(self) -> None:
         while not self._closed.wait(CHECK_EVERY_S):
