@@ -268,7 +268,8 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
     """Restart members that stopped after a failure.
 
     Each ID is a member's id from `raft-kv status`. First fix the cause that the status shows, such as a full disk. The
-    member restarts with its existing data. If that data is lost or damaged, use `raft-kv member replace` instead.
+    member restarts with its existing data, and the command waits until the member can serve clients. If that data is
+    lost or damaged, use `raft-kv member replace` instead.
     """
     from raft_actors.cluster.caller.lifecycle import members_of
 
@@ -279,13 +280,19 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
                 f"Store {common.name!r} has no member {unknown[0]}. Run `raft-kv status` to list its members."
             )
         before = [_restart(common, member_id) for member_id in member_ids]
-        after = [_wait_for_restart(common, each) for each in before]
+        deadline = Deadline(common.timeout or USE_DEFAULT, RESTART_TIMEOUT_S)
+        after = [_wait_for_restart(common, each, deadline) for each in before]
+        down = [each for each in after if each.state != "running"]
+        unready = [] if down else [why for each in after if (why := _wait_for_server(common, each.id, deadline))]
+        after = [_member_status(common.name, each.id) for each in after]
     common.show([each.row() for each in after], STATUS_COLUMNS)
-    if down := [each for each in after if each.state != "running"]:
+    if down:
         reasons = (f"member {each.id} is {each.state} ({each.error or 'no error reported'})" for each in down)
         raise click.ClickException(
             f"After the restart, {'; '.join(reasons)}. Fix the cause, and run the command again."
         )
+    if unready:
+        raise click.ClickException(f"After the restart, {'; '.join(unready)}. Follow it with `raft-kv status`.")
 
 
 def _restart(common: Common, member_id: int) -> MemberStatus:
@@ -305,11 +312,10 @@ def _restart(common: Common, member_id: int) -> MemberStatus:
     return before
 
 
-def _wait_for_restart(common: Common, before: MemberStatus) -> MemberStatus:
+def _wait_for_restart(common: Common, before: MemberStatus, deadline: Deadline) -> MemberStatus:
     """Returns the member's status once its new process is up, or on timeout."""
     from raft_actors.cluster.caller.member_work import MemberWork
 
-    deadline = Deadline(common.timeout or USE_DEFAULT, RESTART_TIMEOUT_S)
     work = MemberWork(common.name, MemberId(before.id))
     with showing_progress() as on_progress:
         while True:
@@ -320,6 +326,24 @@ def _wait_for_restart(common: Common, before: MemberStatus) -> MemberStatus:
             if line := work.poll(deadline):
                 on_progress(f"restarting: {line}")
             time.sleep(POLL_S)
+
+
+def _wait_for_server(common: Common, member_id: int, deadline: Deadline) -> str | None:
+    """Waits until the member is ready. Returns why it is not, after a timeout or if its server keeps failing."""
+    from raft_actors.cluster.caller.member_work import MemberWork
+    from raft_actors.cluster.caller.readiness import KEEPS_FAILING, why_not_ready
+
+    work = MemberWork(common.name, MemberId(member_id))
+    status = kv.status(common.name)
+    # Without a leader, the member cannot learn what is committed.
+    commit_index = next((each.commit_index or 0 for each in status.members if each.id == status.leader), 0)
+    with showing_progress() as on_progress:
+        while (why := why_not_ready(common.name, MemberId(member_id), commit_index, deadline.at_s)) is not None:
+            if deadline.has_passed or why.startswith(KEEPS_FAILING):
+                return f"member {member_id} cannot serve clients yet ({why})"
+            on_progress(f"restarting: {work.poll(deadline) or why}")
+            time.sleep(POLL_S)
+    return None
 
 
 def _member_status(name: str, member_id: int) -> MemberStatus:

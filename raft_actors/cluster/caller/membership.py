@@ -12,8 +12,8 @@ change is missing.
 The keeper creates and kills the actors on the nodes. The calls in this module wait for the keeper and report progress.
 
 A member votes as soon as its peer has the log, but its server may need minutes more to load the snapshot. A leader
-without a server answers no client. So a member is *ready* only when its server has applied what was committed when the
-wait began. `add` and `replace` wait for that, and so does a call that asks for a transfer of leadership.
+without a server answers no client. So every call here that waits for a member waits until the member is *ready*
+(readiness.py).
 
 `Members._change` is that retry loop, and `Members._fill` is that wait. A *view* is the leader's answer about the
 current configuration (`Membership`). A *move* is a pair of member ids: the keeper adds the second member on another
@@ -37,6 +37,7 @@ from raft_actors.cluster.actors import ask_members, ask_membership, members_with
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.cluster.caller.readiness import KEEPS_FAILING, why_not_ready
 from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey
 from raft_actors.cluster.placement import names
@@ -58,7 +59,7 @@ from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray, unknown_store
 from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.network.names import check_group, keeper_name, peer_name
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -104,7 +105,6 @@ NOT_PERSISTENT: Final = (
     "mount a volume there, or start the store with a storage_path"
 )
 """Why no member may move to a node. It is formatted with the node's `NodeReport`."""
-_KEEPS_FAILING: Final = "its server keeps failing"
 _NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 
 TIMEOUT_S: Final = 10.0
@@ -245,7 +245,10 @@ class Members:
     def wait_for_all(
         self, *, timeout_s: float | UseDefault | None = USE_DEFAULT, on_progress: Progress | None = None
     ) -> None:
-        """Waits until every slot has a voter. Use it after a restore or a recovery, while the keeper fills the slots.
+        """Waits until every slot has a voter, and every voter's server has restored its state.
+
+        Use it after a restore or a recovery, and between the restarts of several members. It does not wait for a voter
+        whose peer is down, or for the target of a move.
 
         Args:
             timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
@@ -253,7 +256,7 @@ class Members:
                 By default, a call that takes over 3 s prints such lines to stderr.
 
         Raises:
-            MembershipError: `timeout_s` has passed. The keeper continues to fill the slots.
+            MembershipError: `timeout_s` has passed, or a server keeps failing. The keeper continues to fill the slots.
         """
         deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         while True:
@@ -263,8 +266,10 @@ class Members:
                 member.member_id for member in view.members if not member.voter and member.member_id not in moving
             ]
             if not unfilled:
-                return
+                break
             self._fill(unfilled[0], None, deadline, on_progress)
+        with printed_progress(self._group, on_progress, "", lambda: "the members are ready") as report:
+            self._wait_for_servers(deadline, report)
 
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
@@ -274,7 +279,8 @@ class Members:
         """Moves members that share a machine to machines without a member, while the store serves requests.
 
         Use this method after a store has started on a small Ray cluster, such as a lone head, and workers have joined.
-        A member that moves gets a new id, and keeps its new node from being scaled down.
+        A member that moves gets a new id, and keeps its new node from being scaled down. The call returns when the
+        members' servers have restored their state.
 
         Args:
             timeout_s: Seconds that the call may take. By default, it gives up only after 300 s without progress.
@@ -298,6 +304,8 @@ class Members:
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
             self._wait_for_spread(spread, deadline, report)
+            with _outcome_unknown_if(True):
+                self._wait_for_servers(deadline, report)
         return spread
 
     def _wait_for_spread(self, spread: int, deadline: Deadline, report: Progress) -> None:
@@ -315,14 +323,17 @@ class Members:
                 keeper = find_actor(keeper_name(self._group))
                 its_work = work.setdefault(joining.member_id, MemberWork(self._group, joining.member_id))
                 sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
+                # The keeper promotes the member only once it is ready.
+                if joining.lag is not None and (why := why_not_ready(self._group, joining.member_id, 0, deadline.at_s)):
+                    sentence += f"; {why}"
             if sentence != reported:
                 report(sentence)
             reported = sentence
             time.sleep(FILL_POLL_S)
-            if deadline.has_passed:
+            if deadline.has_passed or KEEPS_FAILING in sentence:
                 raise MembershipError(
-                    f"the members of store {self._group!r} are not on {spread} machines yet, and the timeout has "
-                    f"passed ({reported}): the store continues to move them; see `raft-kv member list`",
+                    f"the members of store {self._group!r} are not on {spread} machines yet ({reported}): the store "
+                    "continues to move them; see `raft-kv member list`",
                     outcome="unknown",
                     retryable=True,
                 )
@@ -665,7 +676,7 @@ class Members:
             voters.sort(key=lambda each: (each.lag, each.silent_ms))
             reasons = []
             for voter in (each for each in voters if not each.is_down):
-                if (why := self._why_not_ready(voter.member_id, commit_index, deadline_s)) is None:
+                if (why := why_not_ready(self._group, voter.member_id, commit_index, deadline_s)) is None:
                     return voter.directory_id
                 reasons.append(f"member {voter.member_id}: {why}")
             if not reasons:
@@ -679,20 +690,6 @@ class Members:
             time.sleep(POLL_S)
             view = self._view(deadline_s)
 
-    def _why_not_ready(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
-        """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
-        timeout_s = min(ASK_TIMEOUT_S, max(FILL_POLL_S, deadline_s - time.monotonic()))
-        server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
-        if server is None:
-            return "its server does not answer"
-        if not server["attached"]:
-            if server["failure"]:
-                return f"{_KEEPS_FAILING}: {server['failure']}"
-            return f"its server is not ready: {server['error'] or 'it is starting'}"
-        if server["applied_index"] < commit_index:
-            return f"its server has applied {server['applied_index']} of {commit_index} log entries"
-        return None
-
     def _leader_after(self, before: Membership, deadline_s: float) -> MemberId:
         """Waits for a leader of a later term than that of `before`, and returns its id."""
         with _outcome_unknown_if(True):
@@ -705,7 +702,8 @@ class Members:
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
         with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
             self._wait_for_voter(member_id, node, deadline, report)
-            self._wait_for_server(member_id, deadline, report)
+            with _outcome_unknown_if(True):
+                self._wait_for_servers(deadline, report, member_id)
 
     def _wait_for_voter(self, member_id: MemberId, node: str | None, deadline: Deadline, report: Progress) -> None:
         """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
@@ -735,26 +733,33 @@ class Members:
                     retryable=True,
                 )
 
-    def _wait_for_server(self, member_id: MemberId, deadline: Deadline, report: Progress) -> None:
-        """Waits until a new voter is ready."""
+    def _wait_for_servers(self, deadline: Deadline, report: Progress, new: MemberId | None = None) -> None:
+        """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
         reported = ""
-        work = MemberWork(self._group, member_id)
-        with _outcome_unknown_if(True):
-            commit_index = self._view(deadline.at_s).commit_index
-        while (why := self._why_not_ready(member_id, commit_index, deadline.at_s)) is not None:
-            sentence = f"waiting for member {member_id}: {work.poll(deadline) or why}"
+        work = MemberWork(self._group, new)
+        commit_index = self._view(deadline.at_s).commit_index
+        ready: set[DirectoryId | None] = set()
+        while True:
+            if new is None:
+                voters = [each for each in self._view(deadline.at_s).members if each.voter and not each.is_down]
+            else:
+                voters = [self._find_member(new, deadline.at_s)]
+            if (member := next((each for each in voters if each.directory_id not in ready), None)) is None:
+                return
+            if (why := why_not_ready(self._group, member.member_id, commit_index, deadline.at_s)) is None:
+                ready.add(member.directory_id)
+                continue
+            sentence = f"waiting for member {member.member_id}: {work.poll(deadline) or why}"
             if sentence != reported:
                 report(sentence)
             reported = sentence
-            if deadline.has_passed or why.startswith(_KEEPS_FAILING):
+            if deadline.has_passed or why.startswith(KEEPS_FAILING):
                 raise MembershipError(
-                    f"member {member_id} of store {self._group!r} votes, but cannot serve clients yet ({why}): do not "
-                    "repeat this call, and follow the member with `raft-kv status`",
+                    f"member {member.member_id} of store {self._group!r} votes, but cannot serve clients yet ({why}): "
+                    "do not add or replace it again, but call `wait_for_all`, or follow it with `raft-kv status`",
                     outcome="unknown",
                 )
             time.sleep(POLL_S)
-            with _outcome_unknown_if(True):
-                self._find_member(member_id, deadline.at_s)  # raises if the member or the store has been removed
 
 
 def _note_progress(member: MemberView, work: MemberWork, deadline: Deadline, problem: str | None) -> str:

@@ -36,6 +36,14 @@ from tests.support.core.builders import configuration, directory
 from tests.support.core.several import add, add_empty_slot, promote, remove
 
 
+@pytest.fixture(autouse=True)
+def loading(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """The members whose servers are not ready."""
+    members: set[int] = set()
+    monkeypatch.setattr(membership, "why_not_ready", lambda _, each, *__: "it loads" if each in members else None)
+    return members
+
+
 class Leader(Members):
     """A group whose leader does what is asked at once, unless `going_wrong` says otherwise for the next requests.
 
@@ -51,8 +59,6 @@ class Leader(Members):
         self.going_wrong: list[str | ChangeRejection | Change] = []
         self.filled: list[int] = []
         self.looks = 0
-        self.loading: set[int] = set()
-        """The members whose servers are not ready."""
 
     def make(self, change: Change) -> None:
         following = after_change(self.members, change)
@@ -110,9 +116,6 @@ class Leader(Members):
 
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: object) -> None:
         self.filled.append(member_id)
-
-    def _why_not_ready(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
-        return "it loads" if member_id in self.loading else None
 
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Another one leads."""
@@ -242,20 +245,20 @@ class TestLeaderTransfer:
         group = Moving(0, 2, 3)
         assert (group.move_leader(3), group.transfers) == (3, 2)
 
-    def test_the_default_target_is_a_voter_that_is_ready(self) -> None:
+    def test_the_default_target_is_a_voter_that_is_ready(self, loading: set[int]) -> None:
         group = Moving(0, 3)
-        group.loading = {1, 2}
+        loading |= {1, 2}
         assert (group.move_leader(), group.target) == (3, directory(3))
 
     @pytest.mark.parametrize(
         ("call", "member_id"), [("move_leader", 3), ("move_leader", None), ("remove", 0), ("replace", 0)]
     )
     def test_a_leader_stays_while_no_successor_is_ready(
-        self, call: str, member_id: int | None, monkeypatch: pytest.MonkeyPatch
+        self, call: str, member_id: int | None, loading: set[int], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(Leader, "_stop_leading", Members._stop_leading)
         group = Moving(0, 3)
-        group.loading = {1, 2, 3}
+        loading |= {1, 2, 3}
         with pytest.raises(TransferFailed, match=r"member 0 still leads.*member 3: it loads") as rejection:
             getattr(group, call)(member_id, timeout_s=0.01)
         assert (rejection.value.outcome, group.transfers) == ("not_done", 0)

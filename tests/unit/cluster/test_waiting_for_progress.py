@@ -13,7 +13,7 @@ import pytest
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster import deadline, nodes
-from raft_actors.cluster.caller import backup, first_write, member_work, membership, shutdown
+from raft_actors.cluster.caller import backup, first_write, member_work, membership, readiness, shutdown
 from raft_actors.cluster.caller.member_work import BYTE_COUNTERS, MemberWork
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.phases import CHECKING_ARCHIVE, STARTING_MEMBERS, PhaseReporter
@@ -34,12 +34,13 @@ class SlowMember:
         self._monkeypatch = monkeypatch
         self._folder = folder
         self.now_s = 0
+        self.down_at_s = math.inf
         self.status_at: Callable[[int], dict[str, int]] = lambda now_s: {"taking_bytes": now_s * MIB}
         self.lag_at: Callable[[int], int] = lambda _: 500
         self.server_at: Callable[[int], object] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
-        for module in (deadline, member_work, first_write, membership, backup):
+        for module in (deadline, member_work, first_write, membership, readiness, backup):
             self.patch(module, time=SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
         self.patch(
             member_work,
@@ -109,10 +110,11 @@ class SlowMember:
     def join(self, timeout_s: Timeout) -> None:
         def view(*_: object) -> SimpleNamespace:
             learner = SimpleNamespace(member_id=0, directory_id=b"d", voter=self.is_done, lag=self.lag_at(self.now_s))
+            learner.is_down = self.now_s >= self.down_at_s
             return SimpleNamespace(members=[learner], moves=(), commit_index=9, member=lambda _: learner)
 
         self.patch(membership, require_ray=lambda: None, find_actor=lambda _: None)
-        self.patch(membership, ask=lambda *_, **__: self.server_at(self.now_s))
+        self.patch(readiness, ask=lambda *_, **__: self.server_at(self.now_s))
         self.patch(membership.Members, _view=view)
         membership.Members("g").wait_for_all(timeout_s=timeout_s, on_progress=self.lines.append)
 
@@ -227,6 +229,20 @@ def test_a_new_voter_is_waited_for_until_its_server_has_the_state(member: SlowMe
     with pytest.raises(MembershipError, match=f"votes, but cannot serve clients yet.*{why}") as late:
         member.join(WORK_S + 20)
     assert (late.value.outcome, late.value.retryable) == ("unknown", False)  # another `replace` would wipe it again
+
+
+def test_wait_for_all_waits_for_the_server_of_a_member_that_votes_already(member: SlowMember) -> None:
+    member.now_s, ready = WORK_S, member.server_at
+    member.server_at = lambda now_s: None if now_s < WORK_S + 20 else ready(now_s)
+    member.join(USE_DEFAULT)
+    assert member.now_s == WORK_S + 20
+    assert member.lines[-1].startswith("waiting for member 0")
+
+
+def test_wait_for_all_stops_waiting_for_a_voter_whose_peer_goes_down(member: SlowMember) -> None:
+    member.now_s, member.down_at_s, member.server_at = WORK_S, WORK_S + 10, lambda _: None
+    member.join(USE_DEFAULT)
+    assert member.now_s == WORK_S + 10
 
 
 def test_a_server_that_keeps_failing_is_not_waited_for(member: SlowMember) -> None:

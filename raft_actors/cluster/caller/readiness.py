@@ -1,0 +1,36 @@
+"""Asks a member's server whether the member is *ready*, which means that it can serve clients.
+
+For example, member 2 has restarted. Its peer votes again within a second, but its server restores a snapshot for a
+minute. A caller that restarted the other members meanwhile would leave no server to answer clients.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from raft_actors.cluster.descriptions import is_ready
+from raft_actors.core.types import MemberId
+from raft_actors.network.actors import ask
+from raft_actors.network.names import server_name
+
+KEEPS_FAILING: Final = "its server keeps failing"
+"""The beginning of a reason for which waiting is of no use."""
+ANSWER_S_MIN: Final = 0.3
+ANSWER_S_MAX: Final = 2.0
+"""The wait for the server's answer ends at the caller's deadline, within these bounds."""
+
+
+def why_not_ready(group: str, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
+    """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
+    timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline_s - time.monotonic()))
+    server = ask(server_name(group, member_id), "status", timeout_s=timeout_s)
+    if server is None:
+        return "its server does not answer"
+    if is_ready(server["applied_index"] if server["attached"] else None, commit_index):
+        return None
+    if server["attached"]:
+        return f"its server has applied {server['applied_index']} of {commit_index} log entries"
+    if server["failure"]:
+        return f"{KEEPS_FAILING}: {server['failure']}"
+    return f"its server is not ready: {server['error'] or 'it is starting'}"
