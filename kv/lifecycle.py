@@ -255,8 +255,8 @@ class Status:
 
     @property
     def demand(self) -> str | None:
-        """Says that a repair waits for another machine, and whether the keeper is asking Ray's autoscaler for one. None
-        if no machine is missing."""
+        """What a repair or a move needs in order to continue: another machine, a node that passes its probe, or a new
+        member's server. None if nothing is missing."""
         return next((member.demand for member in self.members), None)
 
     @property

@@ -87,7 +87,7 @@ class StartProgress(TypedDict):
     advice: str | None
     """What a person can do about the voters that cannot run on their data."""
     demand: str | None
-    """Says that a repair needs another machine, and whether the keeper is asking the autoscaler for one."""
+    """What a repair or a move needs in order to continue, such as another machine."""
     rounds: int
     """The number of times that the keeper has checked the members."""
     rejection: tuple[dict[str, Any], RaftActorsError] | None

@@ -669,7 +669,7 @@ class Peer:
         """Returns this peer's identity, lifecycle state and configuration."""
         with self._lock:
             runtime = self.runtime
-            return self._status.describe(None if runtime is None else runtime.engine.state, *self._write_fault())
+            return self._status.describe(None if runtime is None else runtime.engine, *self._write_fault())
 
     def status(self) -> OwnRow:
         """One row of `kv.status`."""

@@ -91,6 +91,8 @@ class OwnDescription(TypedDict):
     configuration: bytes | None
     """The configuration in force (`encode_configuration`); None if the peer is not running."""
     configuration_index: int | None
+    server_index: int | None
+    """The last entry that the peer's server has applied; None unless the peer runs and its server is attached."""
     permanently: bool
     """Whether the peer has failed and stays failed until the cause is fixed."""
     disk_fault: FaultKind | None
@@ -176,8 +178,11 @@ class PeerStatus:
     """What keeps the directory from being opened, if that is a bad disk."""
     started_s: float = field(default_factory=time.monotonic)
 
-    def describe(self, running: State | None, fault: DiskFault | None = None, why: str | None = None) -> OwnDescription:
-        """`running` is the Raft state if the peer runs, else None. `why` describes the `fault` of a write."""
+    def describe(
+        self, engine: PeerEngine | None, fault: DiskFault | None = None, why: str | None = None
+    ) -> OwnDescription:
+        """`engine` is None unless the peer runs. `why` describes the `fault` of a write."""
+        running = None if engine is None else engine.state
         fault = fault or self.opening_fault
         configurations = None if running is None else running.configurations
         return {
@@ -193,6 +198,7 @@ class PeerStatus:
             "genesis": encode_genesis(self.genesis) if self.genesis else None,
             "configuration": None if configurations is None else encode_configuration(configurations.in_force),
             "configuration_index": None if configurations is None else configurations.in_force_index,
+            "server_index": None if engine is None or engine.feed.epoch is None else engine.feed.applied_index,
             "permanently": self.state is PeerState.FAILED and not self.will_restart,
             "disk_fault": None if fault is None else fault.kind,
             "disk_fault_s": 0.0 if fault is None else fault.for_s,

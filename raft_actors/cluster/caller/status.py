@@ -149,8 +149,7 @@ class MemberStatus:
     advice: str | None = None
     """What to do about the voters that cannot run on their data; the same in every row."""
     demand: str | None = None
-    """Says that a repair waits for another machine, and whether the keeper is asking Ray's autoscaler for one; the same
-    in every row."""
+    """What a repair or a move needs in order to continue, such as another machine; the same in every row."""
     memory_kill: str | None = None
     """If Ray's memory monitor has killed the member's peer or server in the last minute: on which node, and what to
     do."""

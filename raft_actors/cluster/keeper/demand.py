@@ -37,7 +37,7 @@ class MachineDemand:
     def __init__(self, group: str, ports: KeeperPorts) -> None:
         self._group, self._nodes, self._now_s = group, ports.nodes, ports.clock.now_s
         self.status: str | None = None
-        """Says that a machine is missing, and what the keeper does about that. None if no machine is missing."""
+        """What the repairs wait for: a machine, and the plan's `delays`. None if they wait for nothing."""
         self._task: object | None = None
         """The task that is the demand; None while the keeper asks for no machine."""
         self._is_renewed = False
@@ -57,9 +57,16 @@ class MachineDemand:
         self._is_renewed = True
         if plan.remaining_voters != self._voters:
             self._voters, self._known, self._useless, self._pause_s = plan.remaining_voters, None, set(), 0.0
-        if (shortage := plan.shortage) is None:
-            self.withdraw()
-            return
+        if plan.shortage is None:
+            self._cancel()
+        for_machine = () if plan.shortage is None else (self._request(plan.shortage, nodes),)
+        status = "; ".join((*plan.delays, *for_machine)) or None
+        if status not in (None, self.status):
+            LOG.warning("store=%s %s", self._group, status)
+        self.status = status
+
+    def _request(self, shortage: MachineShortage, nodes: Sequence[RayNode]) -> str:
+        """Asks for a machine unless the demand is paused. Returns a sentence that says which."""
         self._note_useless_machine(shortage)
         if self._is_paused():
             self._cancel()
@@ -72,9 +79,7 @@ class MachineDemand:
         status = f"the store needs another machine for its members, and the keeper {action}"
         if unfit := next((node for node in nodes if node.node_id in shortage.unfit), None):
             status += f"; the free node {unfit.address} cannot take a member ({shortage.unfit[unfit.node_id]})"
-        if status != self.status:
-            LOG.warning("store=%s %s", self._group, status)
-        self.status = status
+        return status
 
     def end_check(self) -> None:
         """Withdraws the demand unless this check has renewed it, which takes a leader with a majority."""

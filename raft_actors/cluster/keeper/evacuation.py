@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.descriptions import ALIVE
-from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.keeper import plan, repairs
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.core.types import MemberId
@@ -30,11 +30,17 @@ def leave_draining_nodes(context: KeeperContext, answers: Answers) -> None:
 def _awaits_successor(state: KeeperState, answers: Answers, member_id: MemberId) -> bool:
     """Whether this member is a voter that keeps running on its draining node while the keeper tries to move it."""
     configuration, description = state.configuration, answers.descriptions[member_id]
-    # A peer that has only answered late must not make the others give up the majority.
-    slow = [each for each, actor in answers.actor_states.items() if actor and actor.state == ALIVE]
-    if configuration is None or description is None or not answers.does_majority_run(configuration, slow):
+    if configuration is None or description is None:
         return False
     is_voter = any(member.directory_id == description["directory_id"] for member in configuration.voters())
     # On a machine with another live node, Ray restarts the member there, with the same disk.
     may_move = state.options.placement is None and placement.is_draining(description["node"], state.actors.nodes)
-    return is_voter and may_move and member_id not in state.leaving
+    if not (is_voter and may_move):
+        return False
+    # A peer that has only answered late must not make the others give up the majority.
+    slow = [each for each, actor in answers.actor_states.items() if actor and actor.state == ALIVE]
+    if answers.does_majority_run(configuration, slow):
+        return member_id not in state.leaving
+    # The missing voters may return in time for a move.
+    own_nodes = (node for node in state.actors.nodes if node.node_id == description["node_id"])
+    return any(repairs.may_await_machine(node.stops_in_s) for node in own_nodes)

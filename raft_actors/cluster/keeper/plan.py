@@ -31,7 +31,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raft_actors.cluster.descriptions import ALIVE, SILENT, Descriptions
+from raft_actors.cluster.descriptions import ALIVE, SILENT, Descriptions, is_ready
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
@@ -301,13 +301,15 @@ def leaves(
     }
     going = [member_id for member_id, each in sorted(answered.items()) if each["node_id"] in draining]
     voters = () if configuration is None else configuration.voters()
-    successors = [
-        member.directory_id
+    running = [
+        member
         for member in voters
         if member.member_id in answered.keys() - set(going)
         and answered[member.member_id]["directory_id"] == member.directory_id
         and answered[member.member_id]["state"] == PeerState.RUNNING.value
     ]
+    running.sort(key=lambda member: answered[member.member_id]["server_index"] is None)  # those with a server first
+    successors = [member.directory_id for member in running]
     voter_ids = {member.member_id for member in voters}
     # The voters on other nodes would be a majority, but too few of them run now.
     if voter_ids and len(successors) < majority(len(voter_ids)) <= len(voter_ids.difference(going)):
@@ -351,6 +353,35 @@ class LivenessTracker:
         return member if member.silent_ms < OWN_COUNT_MS_MIN else replace(member, silent_ms=now_ms - since_ms)
 
 
+class ReadinessTracker:
+    """Tracks which members are ready (cluster/descriptions.py), as of each member's last answer.
+
+    While clients write, every follower is a little behind the leader. So a server has to reach only what was committed
+    at the last check in which that server was still missing.
+    """
+
+    def __init__(self) -> None:
+        self._indexes: dict[DirectoryId, tuple[int | None, int]] = {}
+        """By directory: the index that the member's server has applied, and the index that it has to apply."""
+
+    def ready(self, view: Membership, descriptions: Descriptions) -> set[MemberId]:
+        """Returns the members that are ready. Call this at every check; it forgets unlisted directories."""
+        before, self._indexes, ready = self._indexes, {}, set()
+        for member in view.members:
+            if member.directory_id is None:
+                continue
+            # A keeper that has just started takes the voters' servers to have caught up, until they say otherwise.
+            applied, awaited = before.get(member.directory_id, (0, 0) if member.voter else (None, view.commit_index))
+            if (description := descriptions.get(member.member_id)) is not None:
+                applied = description["server_index"] if description["directory_id"] == member.directory_id else None
+            if applied is None:
+                awaited = view.commit_index
+            if is_ready(applied, awaited):
+                ready.add(member.member_id)
+            self._indexes[member.directory_id] = applied, awaited
+        return ready
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
     """The state of one member's peer actor, observed before the keeper asked the leader for the membership."""
@@ -392,12 +423,13 @@ def next_steps(
     *,
     promotion_lag_max: int,
     lost_before: Collection[DirectoryId] = (),
+    unready: Collection[MemberId] = (),
 ) -> list[Step]:
     """Returns the next steps. They include at most one membership change, and there are no steps while the previous
     change is uncommitted.
 
     `lost_before` holds the learners that were already lost at the previous check. Only those are removed, because a
-    leader that has stalled briefly sees all members as silent.
+    leader that has stalled briefly sees all members as silent. The learners in `unready` are not promoted.
     """
     if not view.committed:
         return []
@@ -413,7 +445,7 @@ def next_steps(
                 changes.append(step)
             elif step is not None:
                 steps.append(step)
-        elif _has_caught_up(member, promotion_lag_max):
+        elif _has_caught_up(member, promotion_lag_max) and member.member_id not in unready:
             changes.append(Promote(directory_id=member.directory_id))
     changes += [
         RemoveMember(directory_id=directory_id, keep_slot=True)

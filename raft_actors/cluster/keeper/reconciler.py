@@ -125,6 +125,7 @@ class Reconciler:
         """By node id: how many new members have failed to start there. The choice of a node considers this count."""
         self._liveness = plan.LivenessTracker()
         """Adds up each member's silence across changes of the leader."""
+        self._readiness = plan.ReadinessTracker()
         self._lost: frozenset[DirectoryId] = frozenset()
         """The members that had been silent for too long at the last check. A member is replaced for its silence only if
         two checks in a row agree, because a leader that has stalled briefly sees all members as silent."""
@@ -195,13 +196,16 @@ class Reconciler:
                 return frozenset()
             view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
             self._note_disks(view, descriptions)
+            ready = self._readiness.ready(view, descriptions)
             member_sites = {
-                member.member_id: self._site_of_member(member, sites, seen, gone, descriptions)
+                member.member_id: self._site_of_member(member, sites, seen, gone, descriptions, ready)
                 for member in view.members
             }
             disks = self._suspects.judge(options, view, descriptions)
             decision = self._decide(view, {**sites, **member_sites}, disks, spread_before_recovery)
-            steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
+            steps = plan.next_steps(
+                view, seen, promotion_lag_max=lag_max, lost_before=self._lost, unready=decision.unready
+            )
             if not self._change_next(decision, steps, view):
                 break
         assert view is not None, "the loop runs at least once"
@@ -325,6 +329,7 @@ class Reconciler:
         seen: Mapping[MemberId, plan.Seen],
         gone: Collection[MemberId],
         descriptions: Descriptions,
+        ready: Collection[MemberId],
     ) -> repairs.Site:
         """Adds to the site of a slot's peer what the keeper knows about the slot's member."""
         site, peer = sites.get(member.member_id, repairs.Site()), seen.get(member.member_id)
@@ -338,6 +343,7 @@ class Reconciler:
         return replace(
             site,
             is_running=has_own_directory and peer is not None and peer.state is PeerState.RUNNING,
+            is_ready=member.member_id in ready,
             is_gone=member.member_id in gone and not has_own_directory,
             is_persistent=is_persistent,
             fault=bad_disks.fault_of(descriptions.get(member.member_id), member.directory_id),

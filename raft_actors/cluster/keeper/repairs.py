@@ -32,6 +32,9 @@ The rules here protect against the *next* failure:
 
 - A member that answers is removed only after its successor votes. The exception is a drain that is about to take the
   majority: then the voters on the draining nodes are removed first, while they can still commit their own removal.
+- A draining voter that the majority needs keeps running while a successor may still find a node.
+- The target of a move votes only once it is *ready*: its server has restored the state, and can serve clients. The
+  exceptions are a source that serves no more, a voter that is silent, and a drain with less than 30 s left.
 - Members come to share a machine only if a drain would otherwise take the majority. Before its first repair, the keeper
   records in the log over how many machines the members are spread, and it restores that spread when it can.
 - In a group without an archive, no member moves from a persistent disk to a disk that is lost with its container.
@@ -69,8 +72,8 @@ URGENT_S: Final = 10.0
 LEAVE_S: Final = 4.0
 """Seconds before a drain's deadline at which a member leaves, unless the group would lose its majority."""
 LAUNCH_S: Final = 30.0
-"""Seconds before a drain's deadline at which a member stops waiting for the autoscaler to launch a machine. This is a
-pod's whole notice, so a deleted pod ends without delay."""
+"""Seconds before a drain's deadline at which a member stops waiting for a machine to join, or for its successor's
+server. This is a pod's whole notice, so a deleted pod ends without delay."""
 FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
 EPHEMERAL: Final = "its disk is lost with its container, and the store has no archive"
@@ -92,6 +95,8 @@ class Site:
     """None unless the node is known and alive."""
     is_running: bool = False
     """Whether the member has answered the keeper in this check."""
+    is_ready: bool = False
+    """Whether the member's server has restored the state and can serve clients, as of the member's last answer."""
     is_draining: bool = False
     """Whether Ray is draining every node of the machine."""
     is_gone: bool = False
@@ -163,6 +168,10 @@ class RepairPlan:
     """The members on draining nodes that should stop now, because no successor will be ready in time."""
     lost: frozenset[DirectoryId] = frozenset()
     """The directories of the members that are due to be replaced."""
+    unready: frozenset[MemberId] = frozenset()
+    """The targets of moves that stay learners for now, because their sources serve clients and they cannot yet."""
+    delays: Sequence[str] = ()
+    """For the status: what keeps a move or a drain waiting, apart from a `shortage`."""
     shortage: MachineShortage | None = None
     remaining_voters: frozenset[DirectoryId | None] = frozenset()
     """The directories of the voters that are not doomed. While they stay the same, a shortage is the same shortage."""
@@ -177,6 +186,11 @@ def needs_survey(situation: Situation) -> bool:
     """Whether `decide` has to choose a node. A survey runs a task on every node, which keeps idle nodes from being
     scaled down."""
     return _Planner(situation).needs_nodes()
+
+
+def may_await_machine(stops_in_s: float) -> bool:
+    """Whether a drain leaves time for a machine to join. Without a deadline, that wait might never end."""
+    return LAUNCH_S < stops_in_s < math.inf
 
 
 def bad_machines(situation: Situation) -> set[str]:
@@ -224,12 +238,15 @@ class _Planner:
         next_leader = self._next_leader(repair)
         if repair is not None and self._removes_leader(repair):
             repair = None  # the leader's clients would get no answer, so its successor makes this change
+        waiting = [move for move in self._view.moves if self._awaits_server(move)]
         return RepairPlan(
             repair=repair,
             next_leader=next_leader,
             homes={member_id: self._homes[member_id] for member_id in self._unfilled() if member_id in self._homes},
             leaving=frozenset(member.member_id for member in self._draining if self._must_leave(member.member_id)),
             lost=frozenset(member.directory_id for member in self._lost if member.directory_id is not None),
+            unready=frozenset(move.target for move in waiting),
+            delays=[*self._delays_by_servers(waiting), *self._delays_by_probes()],
             shortage=self._shortage(),
             remaining_voters=frozenset(
                 each.directory_id for each in self._voters if not self._is_doomed(each.member_id)
@@ -399,9 +416,11 @@ class _Planner:
             return None
         others = [member for member in self._answering if member is not leader]
         candidates = [each for each in others if each in self._staying and self._site(each.member_id).fault is None]
-        if not candidates and repair is not None and self._removes_leader(repair):
-            candidates = others
-        return min(candidates, key=lambda member: member.lag or 0, default=None)
+        if repair is not None and self._removes_leader(repair):
+            candidates = candidates or others
+        elif self._may_wait_for_server(self._view.leader):
+            candidates = [each for each in candidates if self._site(each.member_id).is_ready]
+        return min(candidates, key=lambda each: (not self._site(each.member_id).is_ready, each.lag or 0), default=None)
 
     def _removes_leader(self, repair: Repair) -> bool:
         leader = self._members.get(self._view.leader)
@@ -412,18 +431,54 @@ class _Planner:
         """Whether this draining voter should stop now, instead of waiting for its successor.
 
         If the staying voters are a majority, the voter waits only while a successor or a machine is on its way, and
-        stops `LEAVE_S` before the deadline at the latest. Otherwise the voter stays for as long as its vote is useful.
+        stops `LEAVE_S` before the deadline at the latest. Otherwise the voter stays for as long as its vote is useful,
+        or may become useful: a node may join, pass its next probe, or get a new voter.
         """
-        is_late = self._stops_in_s(member_id) < LEAVE_S
+        stops_in_s = self._stops_in_s(member_id)
+        is_late = stops_in_s < LEAVE_S
         if self._has_staying_majority():
-            # Infinity is a drain without a deadline, in which the wait for the autoscaler might never end.
-            awaits_machine = LAUNCH_S < self._stops_in_s(member_id) < math.inf and self._lacks_a_machine()
+            awaits_machine = may_await_machine(stops_in_s) and self._lacks_a_machine()
             return is_late or not (self._has_successor(member_id) or awaits_machine)
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
             return True
-        # While a removal or a move off a draining node is possible, the group needs this vote to commit it. So the
-        # member leaves only if neither is possible.
-        return not self._expendable() and not any(self._has_successor(member.member_id) for member in self._draining)
+        has_candidate = bool(self._suitable(member_id) or self._situation.problems)
+        awaits_node = may_await_machine(stops_in_s) or (has_candidate and not is_late)
+        return self._is_stranded() and not (self._may_move and awaits_node)
+
+    def _is_stranded(self) -> bool:
+        """Whether the drains take the majority, and the draining voters can be neither removed nor moved. While either
+        is possible, the group needs their votes to commit it."""
+        has_successors = any(self._has_successor(member.member_id) for member in self._draining)
+        return not (self._has_staying_majority() or self._expendable() or has_successors)
+
+    def _delays_by_probes(self) -> Iterator[str]:
+        """Says why voters stay on draining nodes although they have nowhere to go: a node has failed its probe."""
+        staying = [member.member_id for member in self._draining if not self._must_leave(member.member_id)]
+        failed = next((node for node in self._situation.nodes if node.node_id in self._situation.problems), None)
+        if staying and failed is not None and self._is_stranded():
+            yield (
+                f"a drain waits for {placement.members_named(staying)}, which the majority needs, because the node "
+                f"{failed.address} cannot take a member ({self._situation.problems[failed.node_id]}): fix that node, "
+                "or add another one"
+            )
+
+    # -- waiting for a server -----------------------------------------------------------------------------------------
+
+    def _awaits_server(self, move: Move) -> bool:
+        """Whether the move's target should stay a learner. As a voter it would replace the source at once."""
+        is_unready = not self._members[move.target].voter and not self._site(move.target).is_ready
+        return is_unready and self._may_wait_for_server(move.source)
+
+    def _may_wait_for_server(self, member_id: MemberId) -> bool:
+        """Whether this voter can keep its duties until its successor is ready: it serves, and nothing is urgent."""
+        has_time = all(self._stops_in_s(member.member_id) > LAUNCH_S for member in self._draining)
+        is_whole = all(each in self._answering and self._site(each.member_id).fault is None for each in self._voters)
+        return self._site(member_id).is_ready and has_time and is_whole
+
+    def _delays_by_servers(self, waiting: Sequence[Move]) -> Iterator[str]:
+        for source, target in waiting:
+            if self._site(target).is_running:
+                yield f"member {target} takes over from member {source} as soon as its server has restored the state"
 
     # -- choosing nodes -----------------------------------------------------------------------------------------------
 
@@ -531,8 +586,10 @@ class _Planner:
         occupied = self._occupied() if occupied is None else occupied
         taken = set() if may_share else {node.address for node in occupied}
         nodes = [each.node for each in reports if each.node.address not in taken]
-        request, failures = self._situation.requests.get(member_id), self._situation.failures
-        placed_as = self._placed_as(member_id)
+        # A request outlives the filling of its slot by some seconds, and says nothing about that member's successor.
+        is_empty = self._members[member_id].directory_id is None
+        request = self._situation.requests.get(member_id) if is_empty else None
+        placed_as, failures = self._placed_as(member_id), self._situation.failures
         return placement.for_empty_slot(placed_as, request, self._options.placement, nodes, occupied, failures)
 
     def _placed_as(self, member_id: MemberId) -> MemberId:
@@ -546,8 +603,14 @@ class _Planner:
 
     def _occupied(self, without: MemberId | None = None) -> list[RayNode]:
         """Returns the node of each member that stays or is about to be created."""
-        nodes = (self._site(each).node for each in self._members if each != without and not self._is_doomed(each))
+        nodes = (self._node_of(each) for each in self._members if each != without and not self._is_doomed(each))
         return [*filter(None, nodes), *self._homes.values()]
+
+    def _node_of(self, member_id: MemberId) -> RayNode | None:
+        """Returns the member's node, or else the node on which its directory has returned and it will soon run."""
+        own = self._members[member_id].directory_id
+        holders = (each for each in self._situation.reports if own and own in {one.directory_id for one in each.found})
+        return self._site(member_id).node or next((each.node for each in holders), None)
 
     def _has_free_machine(self) -> bool:
         taken = {node.address for node in self._occupied()}

@@ -143,6 +143,7 @@ class MemberProcess:
             "genesis": encode_genesis(self.group.genesis),
             "configuration": encode_configuration(engine.state.configurations.in_force),
             "configuration_index": engine.state.configurations.in_force_index,
+            "server_index": None if engine.feed.epoch is None else engine.feed.applied_index,
         }
 
     def membership(self) -> Membership | None:

@@ -182,7 +182,7 @@ class SimulatedNodes(_Port):
 
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
         self._at("preflight", nodes)
-        bad = [each for each in map(self._ray.machine_of, nodes) if each and each.disk_fault]
+        bad = [each for each in map(self._ray.machine_of, nodes) if each and (each.disk_fault or each.fails_probe)]
         self._overdue = {each for each in self._overdue if each.disk_fault == "stuck"}
         if stuck := {each for each in bad if each.disk_fault == "stuck"} - self._overdue:
             self._overdue |= stuck

@@ -69,6 +69,8 @@ class Machine:
     has_gpu: bool = False
     is_broken: bool = False
     """Whether every member fails to start here, although the node's probe finds no problem."""
+    fails_probe: bool = False
+    """Whether the keeper's test write fails here, although a member that runs here notices nothing."""
     disk_fault: Literal["stuck", "failing"] | None = None
     """Whether every write to the disk hangs, or fails with EIO."""
     disk_fault_s: tuple[float, float] = (math.inf, -math.inf)
@@ -125,6 +127,7 @@ class Actor:
             return None
         return {
             **dict.fromkeys(("error", "directory_id", "genesis", "configuration", "configuration_index")),
+            "server_index": None,
             "state": self.phase,
             "node": self.machine.address,
             "node_id": self.node_id,

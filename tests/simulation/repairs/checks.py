@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 GRACE_S, LEARNER_S, NEAR_S = 30.0, 60.0, 10.0
 """The documented times: for a dead node's member, for a silent learner, and before a drain's deadline."""
+LAUNCH_S, LEAVE_S = 30.0, 4.0
+"""Likewise before a drain's deadline: the end of the wait for a machine or a server, and the time to leave."""
 PROBES_MAX = 6
 
 
@@ -38,6 +40,8 @@ class Checks:
         self._world, self._ray = world, world.ray
         self.began_s = self.listed_s = 0.0
         """When the current check began, and when it last listed the nodes."""
+        self.previous_s = 0.0
+        """When the check before began. That check decides which members leave in the current one."""
         self.log = world.group.in_force
         """The configuration that the keeper has last been given."""
         self.leader: Directory
@@ -66,6 +70,7 @@ class Checks:
             case Promote(directory_id=directory_id):
                 is_replaced = directory_id in self._world.former_voters and self.log is self._world.group.committed
                 require(not is_replaced, "a replaced directory votes again")
+                self._before_promoting(self._directory(before.find_directory(directory_id)), before)
             case RemoveMember(directory_id=directory_id):
                 member = before.find_directory(directory_id)
                 assert member is not None
@@ -81,6 +86,18 @@ class Checks:
         is_current = self.log is self._world.group.in_force and actor is not None and directory_of(actor) is directory
         if is_current and actor and actor.chosen and node and actor.chosen.node_id != node.node_id:
             self._require_suitable(directory.member_id, directory.machine)  # Ray has chosen this node
+
+    def _before_promoting(self, directory: Directory, before: Configuration) -> None:
+        source = next((move.source for move in before.moves if move.target == directory.member_id), None)
+        if source is None or self._ready_s(directory) <= self._world.now_s:
+            return
+        voters = [self._directory(member) for member in before.voters()]
+        has_time = all(self._left_s(each) > LAUNCH_S for each in voters)
+        is_whole = all(self._silent_s(each) < 0 and each.machine.disk_fault_s[0] == math.inf for each in voters)
+        serves = self._ready_s(self._directory(before.find(source))) < self.previous_s
+        self._world.counts["a target votes before it is ready"] += 1
+        is_early = has_time and is_whole and serves
+        require(not is_early, f"member {directory.member_id} takes over from member {source} before it is ready")
 
     def _before_removing_learner(self, directory: Directory, before: Configuration) -> None:
         is_target = any(move.target == directory.member_id for move in before.moves)
@@ -161,6 +178,27 @@ class Checks:
         require(options.placement is None, "a group with a placement asks for a machine")
         require(options.replace_after_s != math.inf, "a group that replaces no member asks for a machine")
 
+    def before_evacuating(self, actor: Actor) -> None:
+        """A voter that the majority needs may be the last copy, so it stays while a move may still become possible."""
+        world, directory = self._world, directory_of(actor)
+        configuration = world.group.committed.configuration
+        if world.options.placement or directory is None or not configuration.is_voter(directory.directory_id):
+            return
+        voters = [self._directory(member) for member in configuration.voters()]
+        drains_s = [each.machine.drain_s[0] for each in voters if each.machine.is_draining]
+        is_needed = 2 * sum(each <= self.previous_s for each in drains_s) >= len(voters)
+        if not is_needed or world.group.in_force is not world.group.committed or world.changed_s >= self.previous_s:
+            return
+        name, left_s = f"member {directory.member_id}, which the majority needs,", self._left_s(directory)
+        world.counts["a needed voter leaves"] += 1
+        require(not LAUNCH_S < left_s < math.inf, f"{name} is stopped while a machine has time to join")
+        needs_disk = world.options.archive is None and any(each.is_persistent for each in self._ray.machines)
+        homes = [each for each in self._ray.listed if each.node and world.joined_s[each.node.node_id] < self.previous_s]
+        homes = [each for each in homes if not each.is_draining and (each.is_persistent or not needs_disk)]
+        homes = [each for each in homes if each.disk_fault_s[0] == math.inf]
+        has_run = all(each.outage_s[1] < self.previous_s for each in voters)
+        require(not (homes and has_run and left_s > LEAVE_S), f"{name} is stopped although a node could take it")
+
     def before_ending(self, actor: Actor) -> None:
         directory = directory_of(actor)
         is_voter = directory and self._world.group.in_force.configuration.is_voter(directory.directory_id)
@@ -176,7 +214,8 @@ class Checks:
         used = {actor.machine for actor in self._ray.actors.values()}
         for node in nodes:
             machine = self._ray.machine_of(node)
-            if machine and machine.answers and not machine.is_draining and machine not in used and not machine.disk:
+            is_free = machine and machine.answers and not machine.is_draining and machine not in used
+            if machine and is_free and not machine.disk and not machine.fails_probe:
                 self._probes[node.node_id] += 1
                 require(self._probes[node.node_id] <= PROBES_MAX, f"probes keep the free node {node.address} busy")
 
@@ -202,6 +241,14 @@ class Checks:
 
     def _is_doomed(self, directory: Directory) -> bool:
         return directory.doomed_until_s >= self.began_s
+
+    def _left_s(self, directory: Directory) -> float:
+        """The time until the deadline of the drain of the directory's node."""
+        return directory.machine.drain_s[1] - self._world.now_s
+
+    def _ready_s(self, directory: Directory) -> float:
+        actor = self._ray.actors.get(directory.member_id)
+        return float(actor.peer.ready_s) if actor and directory_of(actor) is directory else math.inf
 
     def _silent_s(self, directory: Directory) -> float:
         """The length of the member's last outage, or -1 if the member has been running during the whole check."""

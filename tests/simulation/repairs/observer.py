@@ -22,7 +22,7 @@ class RepairObserver(ModelObserver):
     def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         state = self.keeper.state
         if call == "actors.refresh":
-            self._checks.began_s = self.world.now_s
+            self._checks.previous_s, self._checks.began_s = self._checks.began_s, self.world.now_s
         elif call == "actors.send_genesis" or (call == "restorers.begin" and state.actors.members):
             require(state.configuration, "the keeper creates a new, empty group")
         elif call == "restorers.create" and not self.keeper.is_replaced:
@@ -59,6 +59,9 @@ class RepairObserver(ModelObserver):
                 world.trace(f"keeper: creates member {member_id} with {pin}")
                 if is_current and self.is_reconciling:
                     checks.before_filling(member_id, pin)
+            case "evacuate", going if is_current:
+                for member_id in going:
+                    checks.before_evacuating(self.keeper.actors.handles[member_id])
             case ("demand",):
                 checks.before_demand()
             case "end", member_id:

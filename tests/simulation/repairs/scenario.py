@@ -19,9 +19,9 @@ BY_ZONE = tuple({ZONE: zone} for zone in "abc")
 class Scenario(ModelWorld):
     """`zones` has one letter for each machine, the head's first. `options` are those of the group."""
 
-    def __init__(self, zones: str = "abc", **options: Any) -> None:
+    def __init__(self, zones: str = "abc", members: int = 3, **options: Any) -> None:
         super().__init__(seed=1)
-        self.options, self.autoscaler = options_of(3, **options), self.ray.autoscaler
+        self.options, self.autoscaler = options_of(members, **options), self.ray.autoscaler
         self.autoscaler.node_type, self.ray.launch_s, self.first_loss_s = {}, 1.0, 0.0
         for number, zone in enumerate(zones):
             self.ray.add(f"10.1.0.{number}", labels={ZONE: zone}, is_head=number == 0)

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.cpu_only
 MUST_BE_SEEN = {
     *get_args(RepairKind),
     *("drain", "kill", "pause", "user", "rebalance", "quarantine", "whole again", "the majority is lost"),
-    *("demand", "a machine is launched"),
+    *("demand", "a machine is launched", "probes fail", "a request"),
+    *("a needed voter leaves", "a target votes before it is ready"),
     "the loss of a minority",
     "a drain of the majority with a long notice",
     "a drain of the majority with a short notice",

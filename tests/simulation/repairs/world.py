@@ -9,6 +9,7 @@ machines come only if the keeper asks the autoscaler for them.
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 from dataclasses import replace
 from typing import Any
@@ -50,6 +51,8 @@ class World(ModelWorld):
     def __init__(self, seed: int, crash_at: int | None = None, *, drains_with_archive: bool = False) -> None:
         super().__init__(seed, crash_at)
         rng, self._drains_with_archive = self.rng, drains_with_archive
+        self._details = random.Random(seed)
+        """Draws what only some drains meet, so that these draws do not change the seed's incidents."""
         size = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
         labels = tuple({"slot": str(number)} for number in range(size)) if rng.random() < 0.12 else None
         self.options = options_of(
@@ -81,6 +84,8 @@ class World(ModelWorld):
         """For each slot: its last directory, or the one that it takes over from."""
         self.deadlines_s: dict[Directory, float] = {}
         self.joined_s: dict[str, float] = {}
+        self.changed_s = -math.inf
+        """When a user last changed the members."""
         self.probes = 0
         self._committed = self.group.committed
         self._promise: str | None = None
@@ -121,6 +126,7 @@ class World(ModelWorld):
     def script(self) -> None:
         self.ray.create_keeper(self.options)
         self.wait(4.0)
+        self.model.slow_down_restores(self._details.choice((0.0, 0.0, 25.0, 100.0)))
         for _ in range(self.rounds or self.rng.choice((1, 1, 2))):
             self._begin_incidents()
             if not self._heal():
@@ -178,11 +184,13 @@ class World(ModelWorld):
         if kind == "drain":
             victims = rng.sample(used, min(len(used), rng.choice((1, 2, 2, 9))))
             notice_s = rng.choice((3.0, 9.0, 9.0, 15.0, 30.0, 30.0, math.inf))
+            notice_s = self._details.choice((notice_s, notice_s, 110.0))
+            self._hinder_drain(victims, notice_s)
             self._expect_survival(victims, notice_s)
             for machine in victims:
                 ray.drain(machine, notice_s)
                 ray.after(rng.uniform(0, 10), self._stop_if_idle, machine)
-                self._replace_later(machine, min(notice_s, 30.0))
+                self._replace_later(machine, 30.0 if notice_s == math.inf else notice_s)
         elif kind == "kill":
             machine = rng.choice([each for each in ray.listed if not each.is_head] if self._is_rough else used)
             self._expect_survival([machine], 0.0)
@@ -199,6 +207,18 @@ class World(ModelWorld):
             self._change_as_user()
         elif kind == "rebalance":
             self._rebalance()
+
+    def _hinder_drain(self, victims: list[Machine], notice_s: float) -> None:
+        """For some seconds, all other nodes fail their probes, or a user's request for a victim is still in force."""
+        obstacle = self._details.choice(("probes fail", "a request", None, None)) if notice_s >= 30 else None
+        self.counts[obstacle or "no obstacle"] += 1
+        if obstacle == "probes fail":
+            for machine in (each for each in self.ray.listed if each not in victims):
+                machine.fails_probe = True
+                self.ray.after(5.0, setattr, machine, "fails_probe", False)
+        elif obstacle == "a request" and self.ray.keeper is not None:
+            for member in (each for each in self._members() if each.machine in victims):
+                self.ray.keeper.fill(member.member_id, member.machine.address)
 
     def _expect_survival(self, victims: list[Machine], notice_s: float) -> None:
         """Restates what the documents promise for a whole group."""
@@ -272,6 +292,7 @@ class World(ModelWorld):
 
     def _ask_as_user(self, change: Change) -> bool:
         self.trace(f"a user asks for {type(change).__name__}")
+        self.changed_s = self.now_s
         return isinstance(self.group.change(self.group.leader, self.group.in_force.at, change), ChangeStarted)
 
     def _replace_by_hand(self) -> None:
@@ -298,6 +319,7 @@ class World(ModelWorld):
             self.options.placement is not None and self.options.replace_after_s is None
         )
         end_s = self.now_s + WHOLE_S * (1 if self.crash_at is None else 2)  # a new keeper tries broken nodes again
+        end_s += self.size * self.model.restore_s  # the members may move one after another
         while not self.wait(10.0, self._is_whole):
             if waits_for_disks or not self.group.has_quorum:
                 for machine in ray.machines:

@@ -328,10 +328,10 @@ def run_script(path: Path, *arguments: str, environment: dict[str, str] | None =
     return re.sub(r"(?m)^store '.*' after \d+ s: .*\n", "", done.stdout)
 
 
-def run_scenario(program: str, directory: str) -> dict[str, Any]:
+def run_scenario(program: str, directory: str, *, timeout_s: float = 280) -> dict[str, Any]:
     """Runs a scenario script of this folder, and returns the JSON that it prints after the word SAW."""
     printed = run_script(
-        Path(__file__).with_name(program), directory, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=280
+        Path(__file__).with_name(program), directory, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=timeout_s
     )
     found: dict[str, Any] = json.loads(printed.split("SAW ")[1].splitlines()[0])
     return found

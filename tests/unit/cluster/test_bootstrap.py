@@ -70,6 +70,7 @@ def holding(number: int, record: bytes) -> dict[str, Any]:
     return {
         "state": "running",
         "directory_id": directory_id(number),
+        "server_index": 0,
         "genesis": record,
         "configuration": None,
         "error": None,

@@ -31,7 +31,7 @@ def nodes(*draining: int) -> list[RayNode]:
 
 
 def said(member: MemberId, state: PeerState = PeerState.RUNNING) -> dict[str, Any]:
-    return {"node_id": str(member), "directory_id": directory_id(member), "state": state.value}
+    return {"node_id": str(member), "directory_id": directory_id(member), "state": state.value, "server_index": 0}
 
 
 def test_no_member_leaves_a_node_that_is_not_draining() -> None:
@@ -50,6 +50,11 @@ def test_only_a_running_voter_can_succeed_the_leader() -> None:
     assert leaves({each: said(each) for each in MEMBERS}, nodes(0), configuration(voters=(0, 2)))[1] == [
         directory_id(MEMBERS[2])
     ]
+
+
+def test_a_voter_whose_server_is_restoring_is_the_last_choice_of_a_leader() -> None:
+    answers = {each: said(each) for each in MEMBERS} | {MEMBERS[1]: said(MEMBERS[1]) | {"server_index": None}}
+    assert leaves(answers, nodes(0), configuration())[1] == [directory_id(MEMBERS[2]), directory_id(MEMBERS[1])]
 
 
 def test_all_leave_where_all_nodes_go() -> None:

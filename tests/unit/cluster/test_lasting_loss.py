@@ -37,6 +37,7 @@ class Scene:
         self.keeper.ports.records.write_start()
         self.free: dict[str, tuple[FoundDirectory, ...]] = {"idle": ()}
         self.said: dict[str, Any] = {"state": "running", "genesis": GENESIS, "configuration": None, "error": None}
+        self.said["server_index"] = 0
 
     def log(self, index: int, **settings: float) -> None:
         configuration = replace(VOTERS, annotations=Annotations(settings=settings).as_change().annotations)

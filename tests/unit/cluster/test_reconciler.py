@@ -173,6 +173,7 @@ class FakeGroup:
             "error": None,
             "genesis": None,
             "configuration_index": 1,
+            "server_index": 1_000_000,
         }
 
 

@@ -42,7 +42,7 @@ from tests.unit.peer.node import (
 DESCRIBED = {
     *("group", "member_id", "state", "error", "directory_id", "start_count", "genesis"),
     *("configuration", "configuration_index", "permanently", "uptime_s", "failure", "failure_count"),
-    *("disk_fault", "disk_fault_s"),
+    *("disk_fault", "disk_fault_s", "server_index"),
 }
 
 

@@ -43,6 +43,8 @@ class Directory:
     log: Log | None = None
     """`group` and `log` are None while the directory is empty."""
     has_caught_up: bool = False
+    caught_up_s: float = -math.inf
+    """When the directory got the leader's snapshot, which its server then restores."""
     extra_entries: int = 0
     """Makes the log look longer or shorter than that of the member's other directory."""
     outage_s: tuple[float, float] = (-math.inf, -math.inf)
@@ -280,6 +282,7 @@ class Group:
 
     def _catch_up(self, directory: Directory) -> None:
         directory.has_caught_up = directory.directory_id in self.running and directory.directory_id in self._listed_s
+        directory.caught_up_s = self._world.now_s
 
     def _send(self) -> None:
         if self.leader is None:

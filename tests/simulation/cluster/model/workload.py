@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
@@ -35,6 +36,14 @@ class ModelPeer:
         """Whether the peer answers the other peers. Every answer waits for the disk."""
         return self.directory.failure is None and self.directory.machine.disk_fault is None
 
+    @property
+    def ready_s(self) -> float:
+        """When the member's server has restored the state, or will have."""
+        if not self.directory.has_caught_up:
+            return math.inf
+        began_s = max(self.started_s, self.directory.caught_up_s)
+        return began_s + self._model.restore_s * (began_s >= self._model.slow_since_s)
+
     def status(self) -> dict[str, Any]:
         directory, machine = self.directory, self.directory.machine
         if directory.failure is not None:
@@ -53,12 +62,14 @@ class ModelPeer:
         group, log = self.directory.group, self.directory.log
         if group is None or log is None:
             return {"state": "uninitialised", "directory_id": self.directory.directory_id}
+        is_ready = self._model.ray.world.now_s >= self.ready_s
         return {
             "state": "running",
             "directory_id": self.directory.directory_id,
             "genesis": group.record,
             "configuration": _encoded(log.configuration),
             "configuration_index": log.at,
+            "server_index": 2 * COMMIT_INDEX if is_ready else None,
             "archive_pending": self._model.archive.restorable != group.cluster_id,
         }
 
@@ -108,6 +119,12 @@ class Model:
         """Every directory that has ever existed. Of two copies, the one that was opened last."""
         self.nearly_full: set[Machine] = set()
         """The machines without space for a second directory."""
+        self.restore_s = self.slow_since_s = 0.0
+        """How long a server takes to restore the state, if it begins at `slow_since_s` or later."""
+
+    def slow_down_restores(self, restore_s: float) -> None:
+        """Applies to the servers that begin to restore from now on."""
+        self.restore_s, self.slow_since_s = restore_s, self.ray.world.now_s
 
     def new_directory(self, member_id: MemberId, machine: Machine) -> Directory:
         """The caller puts the directory on the machine's disk."""
