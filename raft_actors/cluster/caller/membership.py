@@ -105,6 +105,7 @@ NOT_PERSISTENT: Final = (
     "mount a volume there, or start the store with a storage_path"
 )
 """Why no member may move to a node. It is formatted with the node's `NodeReport`."""
+_FIX_SERVER: Final = "waiting is of no use until you have fixed the cause of that error"
 _NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 
 TIMEOUT_S: Final = 10.0
@@ -298,14 +299,12 @@ class Members:
         peers = self._voting_peers(self._view(change_deadline_s))
         machines = len({peer["node"] for peer in peers})
         spread = min(len(peers), machines + len(self._free_machines(peers, change_deadline_s)))
-        if spread == machines:
-            return machines
-        self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s)
-        ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
-            self._wait_for_spread(spread, deadline, report)
-            with _outcome_unknown_if(True):
-                self._wait_for_servers(deadline, report)
+            if spread > machines:
+                self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s)
+                ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
+                self._wait_for_spread(spread, deadline, report)
+            self._wait_for_servers(deadline, report)
         return spread
 
     def _wait_for_spread(self, spread: int, deadline: Deadline, report: Progress) -> None:
@@ -330,12 +329,12 @@ class Members:
                 report(sentence)
             reported = sentence
             time.sleep(FILL_POLL_S)
-            if deadline.has_passed or KEEPS_FAILING in sentence:
+            if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
+                advice = _FIX_SERVER if is_failing else "the store continues to move them; see `raft-kv member list`"
                 raise MembershipError(
-                    f"the members of store {self._group!r} are not on {spread} machines yet ({reported}): the store "
-                    "continues to move them; see `raft-kv member list`",
+                    f"the members of store {self._group!r} are not on {spread} machines yet ({reported}): {advice}",
                     outcome="unknown",
-                    retryable=True,
+                    retryable=not is_failing,
                 )
 
     @checked(timeout_s=TIME_LIMIT)
@@ -702,8 +701,7 @@ class Members:
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
         with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
             self._wait_for_voter(member_id, node, deadline, report)
-            with _outcome_unknown_if(True):
-                self._wait_for_servers(deadline, report, member_id)
+            self._wait_for_servers(deadline, report, member_id)
 
     def _wait_for_voter(self, member_id: MemberId, node: str | None, deadline: Deadline, report: Progress) -> None:
         """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
@@ -737,13 +735,15 @@ class Members:
         """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
         reported = ""
         work = MemberWork(self._group, new)
-        commit_index = self._view(deadline.at_s).commit_index
+        with _outcome_unknown_if(True):
+            commit_index = self._view(deadline.at_s).commit_index
         ready: set[DirectoryId | None] = set()
         while True:
-            if new is None:
-                voters = [each for each in self._view(deadline.at_s).members if each.voter and not each.is_down]
-            else:
-                voters = [self._find_member(new, deadline.at_s)]
+            with _outcome_unknown_if(True):
+                if new is None:
+                    voters = [each for each in self._view(deadline.at_s).members if each.voter and not each.is_down]
+                else:
+                    voters = [self._find_member(new, deadline.at_s)]
             if (member := next((each for each in voters if each.directory_id not in ready), None)) is None:
                 return
             if (why := why_not_ready(self._group, member.member_id, commit_index, deadline.at_s)) is None:
@@ -753,11 +753,13 @@ class Members:
             if sentence != reported:
                 report(sentence)
             reported = sentence
-            if deadline.has_passed or why.startswith(KEEPS_FAILING):
+            if (is_failing := why.startswith(KEEPS_FAILING)) or deadline.has_passed:
+                advice = _FIX_SERVER if is_failing else "to keep waiting, call `wait_for_all`, not `add` or `replace`"
                 raise MembershipError(
                     f"member {member.member_id} of store {self._group!r} votes, but cannot serve clients yet ({why}): "
-                    "do not add or replace it again, but call `wait_for_all`, or follow it with `raft-kv status`",
+                    + advice,
                     outcome="unknown",
+                    retryable=new is None and not is_failing,
                 )
             time.sleep(POLL_S)
 

@@ -12,7 +12,7 @@ from raft_actors.cluster.descriptions import ALIVE
 from raft_actors.cluster.keeper import plan, repairs
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
-from raft_actors.core.types import MemberId
+from raft_actors.core.types import DirectoryId, MemberId
 
 
 def leave_draining_nodes(context: KeeperContext, answers: Answers) -> None:
@@ -29,18 +29,25 @@ def leave_draining_nodes(context: KeeperContext, answers: Answers) -> None:
 
 def _awaits_successor(state: KeeperState, answers: Answers, member_id: MemberId) -> bool:
     """Whether this member is a voter that keeps running on its draining node while the keeper tries to move it."""
-    configuration, description = state.configuration, answers.descriptions[member_id]
-    if configuration is None or description is None:
-        return False
-    is_voter = any(member.directory_id == description["directory_id"] for member in configuration.voters())
+    description, nodes = answers.descriptions[member_id], state.actors.nodes
+    assert description is not None, "only a member that answers can leave"
     # On a machine with another live node, Ray restarts the member there, with the same disk.
-    may_move = state.options.placement is None and placement.is_draining(description["node"], state.actors.nodes)
-    if not (is_voter and may_move):
+    may_move = state.options.placement is None and placement.is_draining(description["node"], nodes)
+    if not may_move or not _may_be_voter(state, member_id, description["directory_id"]):
         return False
     # A peer that has only answered late must not make the others give up the majority.
     slow = [each for each, actor in answers.actor_states.items() if actor and actor.state == ALIVE]
-    if answers.does_majority_run(configuration, slow):
+    if answers.does_majority_run(state.configuration, slow):
         return member_id not in state.leaving
-    # The missing voters may return in time for a move.
-    own_nodes = (node for node in state.actors.nodes if node.node_id == description["node_id"])
-    return any(repairs.may_await_machine(node.stops_in_s) for node in own_nodes)
+    # A majority may run again in time for a move. Data that would be lost with its node waits for that to the last.
+    stops_in_s = next(node.stops_in_s for node in nodes if node.node_id == description["node_id"])
+    is_persistent = description["goes_with"] is None
+    return repairs.may_await_machine(stops_in_s) if is_persistent else stops_in_s >= repairs.LEAVE_S
+
+
+def _may_be_voter(state: KeeperState, member_id: MemberId, directory_id: DirectoryId | None) -> bool:
+    """A peer that is still opening its files reports neither its directory nor a configuration."""
+    if state.configuration is None:
+        return state.is_start_recorded
+    voters = state.configuration.voters()
+    return any(each.member_id == member_id and directory_id in (None, each.directory_id) for each in voters)

@@ -467,13 +467,13 @@ class _Planner:
     def _awaits_server(self, move: Move) -> bool:
         """Whether the move's target should stay a learner. As a voter it would replace the source at once."""
         is_unready = not self._members[move.target].voter and not self._site(move.target).is_ready
-        return is_unready and self._may_wait_for_server(move.source)
+        is_whole = all(each in self._answering and self._site(each.member_id).fault is None for each in self._voters)
+        return is_unready and is_whole and self._may_wait_for_server(move.source)
 
     def _may_wait_for_server(self, member_id: MemberId) -> bool:
-        """Whether this voter can keep its duties until its successor is ready: it serves, and nothing is urgent."""
+        """Whether this voter can keep its duties until its successor is ready: it serves, and no drain is urgent."""
         has_time = all(self._stops_in_s(member.member_id) > LAUNCH_S for member in self._draining)
-        is_whole = all(each in self._answering and self._site(each.member_id).fault is None for each in self._voters)
-        return self._site(member_id).is_ready and has_time and is_whole
+        return self._site(member_id).is_ready and self._site(member_id).fault is None and has_time
 
     def _delays_by_servers(self, waiting: Sequence[Move]) -> Iterator[str]:
         for source, target in waiting:

@@ -197,7 +197,8 @@ class Checks:
         homes = [each for each in homes if not each.is_draining and (each.is_persistent or not needs_disk)]
         homes = [each for each in homes if each.disk_fault_s[0] == math.inf]
         has_run = all(each.outage_s[1] < self.previous_s for each in voters)
-        require(not (homes and has_run and left_s > LEAVE_S), f"{name} is stopped although a node could take it")
+        may_be_lost = has_run or not directory.machine.is_persistent
+        require(not (homes and may_be_lost and left_s > LEAVE_S), f"{name} is stopped although a node could take it")
 
     def before_ending(self, actor: Actor) -> None:
         directory = directory_of(actor)

@@ -103,14 +103,28 @@ class TestTheLastCopy:
             world.ray.after(60, world.ray.add)
             assert world.wait(100, lambda: has_majority_moved(world))
 
-    def test_it_stays_while_a_missing_voter_has_time_to_return(self) -> None:
+    @pytest.mark.parametrize("notice_s", [30, 110, math.inf])
+    @pytest.mark.parametrize("is_keeper_new", [False, True])
+    def test_it_stays_while_its_peer_opens_its_files(self, notice_s: float, is_keeper_new: bool) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            (actor,) = world.ray.actors.values()
+            actor.phase, actor.peer, actor.next_phase_s = "starting", None, world.now_s + 8
+            world.ray.after(8.1, bool)  # Ray looks at the actor again
+            if is_keeper_new:
+                world.ray.restart_keeper()
+            drain_workers(world, notice_s)
+            assert world.wait(30, lambda: has_majority_moved(world))
+
+    @pytest.mark.parametrize("notice_s", [30, 110, math.inf])
+    def test_it_stays_while_a_missing_voter_may_return(self, notice_s: float) -> None:
         @on_workers(2).play
         def _(world: Scenario) -> None:
             drained, other = world.workers
             other.is_persistent = True
             world.ray.remove(other)
-            world.ray.drain(drained, 110)
-            world.ray.after(20, world.ray.boot, other, other.address)
+            world.ray.drain(drained, notice_s)
+            world.ray.after(5, world.ray.boot, other, other.address)
             assert world.wait(100, lambda: has_majority_moved(world))
 
     def test_it_stays_while_the_new_member_of_an_empty_slot_joins(self) -> None:
@@ -206,14 +220,18 @@ class TestTheTargetOfAMove:
                 world.ray.late_rate = 0.3
             assert not world.wait(40, lambda: has_moved(world))
 
-    def test_a_draining_leader_hands_over_only_to_a_member_that_is_ready(self) -> None:
+    @pytest.mark.parametrize("is_one_silent", [False, True])
+    def test_a_draining_leader_hands_over_only_to_a_member_that_is_ready(self, is_one_silent: bool) -> None:
         @on_workers(3).play
         def _(world: Scenario) -> None:
             leader = group_of(world).leader
             assert leader is not None
             world.model.slow_down_restores(RESTORE_S)
-            for actor in world.ray.actors.values():
-                if actor.machine is not leader.machine:
-                    actor.peer.started_s = world.now_s  # its server begins to restore
+            followers = [each for each in world.ray.actors.values() if each.machine is not leader.machine]
+            for actor in followers:
+                actor.peer.started_s = world.now_s  # its server begins to restore
+            followers[0].is_paused = is_one_silent
+            for machine in world.ray.machines:
+                machine.fails_probe = True  # so no move begins
             world.ray.drain(leader.machine, 110)
-            assert RESTORE_S <= seconds_until(world, lambda: group_of(world).leader is not leader) < RESTORE_S + 3
+            assert RESTORE_S <= seconds_until(world, lambda: group_of(world).leader is not leader) < RESTORE_S + 8

@@ -31,7 +31,13 @@ def nodes(*draining: int) -> list[RayNode]:
 
 
 def said(member: MemberId, state: PeerState = PeerState.RUNNING) -> dict[str, Any]:
-    return {"node_id": str(member), "directory_id": directory_id(member), "state": state.value, "server_index": 0}
+    return {
+        "node_id": str(member),
+        "directory_id": directory_id(member),
+        "state": state.value,
+        "server_index": 0,
+        "goes_with": None,
+    }
 
 
 def test_no_member_leaves_a_node_that_is_not_draining() -> None:
