@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind, PendingBatch
 from raft_actors.client.pending_operations import PendingOperations
@@ -25,6 +27,13 @@ def test_operations_with_distant_deadlines_stay_queued_in_order() -> None:
     queue.waiting.extend((short, long, second, last))
     assert queue.take_batch(9) == [short, second]
     assert list(queue.waiting) == [long, last]
+
+
+@pytest.mark.parametrize("kind", [kind for kind in OperationKind if kind is not OperationKind.CONTACT])
+def test_only_writes_are_split_by_their_deadlines(kind: OperationKind) -> None:
+    queue = PendingOperations(kind, ClientLimits(), random.Random(1))
+    queue.waiting.extend(Operation(kind, b"", timeout_ms, timeout_ms) for timeout_ms in (30_000, 2_000, 60_000))
+    assert len(queue.take_batch(9)) == (1 if kind.is_command else 3)
 
 
 def test_all_deadlines_in_a_batch_are_pairwise_close() -> None:
