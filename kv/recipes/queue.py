@@ -298,7 +298,8 @@ class Queue(QueueCalls):
         returned as a `kv.types.Encoded`.
 
         Args:
-            start_after: Include only items with a higher number than this.
+            start_after: Include only items with a higher number than this. A reader that continues after the last
+                number that it has seen never gets an item that was delayed or claimed when the reader passed it.
             limit: The maximum number of items to return, up to 10,000.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
