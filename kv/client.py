@@ -568,7 +568,8 @@ class Client:
             prefix: Include only keys that start with this prefix.
             since: The version of a change. The watch skips the current keys, and resumes after that change.
             silence_s: If the store does not answer for this many seconds, this call or the iteration raises `NoQuorum`.
-                An idle store answers only every 2 s, so the error can come up to 2 s early.
+                The time counts from the store's last answer, which in an idle store may be 3 s older than the outage.
+                A silent member is left for another in time. Allow for an election, during which no member answers.
 
         Raises:
             HistoryGone: No member still has the changes after `since`. A watch with `since` also raises this during

@@ -126,6 +126,8 @@ class WatchCall(NamedTuple):
     added: tuple[bytes, ...]
     removed: tuple[bytes, ...]
     """This and `added`: how the topics differ from those of the call `base`."""
+    may_wait: bool = True
+    """Whether the server may hold the call until something changes. A fresh call is never held."""
 
 
 Row: TypeAlias = tuple[int, bytes, int, Kind, bytes | None]
@@ -162,14 +164,23 @@ WatchAnswer: TypeAlias = News | Gone | WatchRejection | Superseded | AwaitingFir
 
 def encode_call(call: WatchCall) -> bytes:
     """The one argument of a server's `watch`."""
-    head = call.process, call.number, call.base, call.is_fresh, len(call.positions), len(call.added)
+    head = call.process, call.number, call.base, call.is_fresh, call.may_wait, len(call.positions), len(call.added)
     return pack_many((*head, *call.positions, *call.added, *call.removed))
 
 
 def decode_call(data: bytes) -> WatchCall:
     """The reverse of `encode_call`. Raises ValueError."""
     match unpack_many(data):
-        case [bytes(process), int(number), int(base), bool(is_fresh), int(position_count), int(added_count), *rest]:
+        case [
+            bytes(process),
+            int(number),
+            int(base),
+            bool(is_fresh),
+            bool(may_wait),
+            int(position_count),
+            int(added_count),
+            *rest,
+        ]:
             positions, topics = tuple(rest[:position_count]), tuple(rest[position_count:])
             if (
                 len(process) == 16
@@ -178,7 +189,8 @@ def decode_call(data: bytes) -> WatchCall:
                 and all(type(position) is int for position in positions)
                 and all(type(topic) is bytes for topic in topics)
             ):
-                return WatchCall(process, number, base, is_fresh, positions, topics[:added_count], topics[added_count:])
+                added, removed = topics[:added_count], topics[added_count:]
+                return WatchCall(process, number, base, is_fresh, positions, added, removed, may_wait)
         case _:
             pass
     raise ValueError("not a valid watch request")

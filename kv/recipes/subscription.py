@@ -36,7 +36,7 @@ from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
-from raft_actors.kv.recipes.watch_hub import Delivery, Item, WatchInbox, hub_of
+from raft_actors.kv.recipes.watch_hub import CALL_S_MIN, Delivery, Item, WatchInbox, hub_of
 
 T = TypeVar("T")
 
@@ -72,6 +72,10 @@ class Subscription(Closing):
         self._mailbox: Mailbox[Item]
         """Created by `begin`, because it belongs to the reader's event loop, which may not run yet."""
         self.inbox: Final = WatchInbox(hub_of(self._calls.shared.get()), prefix, lambda _: None, since, is_one_key)
+        self.inbox.silence_s = silence_s
+        self.inbox.call_timeout_s = max(CALL_S_MIN, silence_s / 2)
+        self._joined_s = 0.0
+        """When the inbox last joined the hub. An earlier silence is not this reader's."""
         self._has_joined = False
         self._has_lost_client = False
         """Whether the subscription was closed because its client or store has ended, rather than by its user."""
@@ -115,6 +119,7 @@ class Subscription(Closing):
         return not (self._finalizer.alive or self._has_lost_client)
 
     def _join(self) -> None:
+        self._joined_s = self._calls.now_s()
         self.inbox.hub.join(self.inbox)
         if not self._finalizer.alive:  # another thread closed it meanwhile
             self.inbox.leave()
@@ -187,7 +192,7 @@ class Subscription(Closing):
                 outcome="not_done",
             )
             raise self._calls.shared.explained(late)
-        silent_s = self.inbox.hub.silent_s
+        silent_s = min(self.inbox.hub.silent_s, now_s - self._joined_s)
         if silent_s > self._silence_s and self._mailbox.is_empty():
             cause = f" ({pending})" if (pending := self.inbox.hub.pending) else ""
             silence = NoQuorum(

@@ -14,6 +14,10 @@ Other threads and the servers' answers reach the hub's thread as callbacks in `H
 1. `_review`: update `_Readers`, the set of inboxes that the next call serves.
 2. `_begin`: send the call. If a reader joins or wants a refresh meanwhile, `_woken` may abandon the call.
 3. `_answered`: deliver the news, or report a gap, or choose another member for the next call.
+
+A reader raises `NoQuorum` once the store has been silent for the reader's `silence_s`. One paused member must not cause
+that. So a call gets at most half of the time that is left, and after a failed call the server must answer at once.
+That call is not fresh: only the leader can serve a fresh call, while a follower can still deliver the changes it has.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ import logging
 import math
 import threading
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -53,8 +57,12 @@ log = logging.getLogger(__name__)
 
 LATE_S: Final = 2.0
 """Seconds beyond `HOLD_MS` after which a call times out."""
+CALL_S_MIN: Final = 0.1
+"""Seconds that a member has for its answer, however small a reader's `silence_s` is."""
 PAUSE_S: Final = (0.02, 1.0)
 """Seconds to wait before a retry: the initial pause and the maximum."""
+PAUSES_MIN: Final = 8
+"""So many pauses fit into the time that one call may take."""
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024
 """Flow control: once a reader has this many bytes of unread changes, the hub fetches no more for that reader."""
 CHANGE_BYTES: Final = 200
@@ -90,6 +98,8 @@ class WatchInbox:
     """Every change up to this number has been delivered; None: the starting number is not known yet. Not updated while
     the inbox shares the hub's position."""
     is_one_key: bool = False
+    silence_s: float = math.inf
+    """Seconds of silence from the store after which the reader gives up."""
     call_timeout_s: float = math.inf
     """Seconds that a member has to answer this reader's refresh. The hub's own limit applies too."""
     is_awaited: bool = False
@@ -139,6 +149,8 @@ class _Readers:
         when it was added: a call that has already been sent cannot serve a later refresh."""
         self.edits: dict[bytes, bool] = {}
         """The topics that were added (True) or removed (False) since the last call."""
+        self.silences_s: Counter[float] = Counter()
+        """How many inboxes have each `silence_s`."""
         self._topics = Topics()
 
     def add(self, inbox: WatchInbox) -> None:
@@ -148,6 +160,7 @@ class _Readers:
             self._topics.add(topic)
         self.by_topic[topic][inbox] = None
         self.catching_up[inbox] = inbox.refreshes_asked
+        self.silences_s[inbox.silence_s] += 1
 
     def discard(self, inbox: WatchInbox) -> None:
         if inbox in self.current:
@@ -155,6 +168,9 @@ class _Readers:
             inbox.position = self.position
         elif self.catching_up.pop(inbox, None) is None:
             return
+        self.silences_s[inbox.silence_s] -= 1
+        if not self.silences_s[inbox.silence_s]:
+            del self.silences_s[inbox.silence_s]
         topic = inbox.topic
         inboxes = self.by_topic[topic]
         del inboxes[inbox]
@@ -213,6 +229,10 @@ class _Call:
     number: int
     until_s: float
     is_fresh: bool
+    is_held: bool
+    """Whether the member waits for a change before it answers."""
+    is_due: bool
+    """Whether a healthy member answers by `until_s`."""
     member_count: int
     """Number of members that could be asked."""
 
@@ -239,6 +259,8 @@ class Hub:
         self._call: _Call | None = None
         self._abandoned_count = 0
         """How many calls were abandoned since the last answer."""
+        self._has_missed_answer = False
+        """Whether a call has failed or timed out since the last answer."""
         self._call_number = 0
         """The number of the latest call."""
         self._member_with_topics: MemberId | None = None
@@ -327,7 +349,10 @@ class Hub:
                 )
         else:
             if self._call is not None and now_s >= self._call.until_s:
-                self._failed()
+                if self._call.is_due:
+                    self._failed()
+                else:  # ask the same member whether it is merely idle
+                    self._call, self._has_missed_answer = None, True
             if self._call is None and now_s >= self._not_before_s:
                 self._begin(client, now_s)
         wake_s = self._not_before_s if self._call is None else self._call.until_s
@@ -343,7 +368,11 @@ class Hub:
         self._to_review[inbox] = None
         if not self._readers.by_topic:
             self._not_before_s = 0.0
-        if self._call is not None and not self._call.is_fresh and self._is_ready(inbox):
+        if self._call is None or not self._is_ready(inbox):
+            return
+        if self._call.is_fresh:
+            self._call.until_s = min(self._call.until_s, self._runtime.now_s() + inbox.call_timeout_s)
+        else:
             self._call = None
             self._abandoned_count += 1
 
@@ -385,9 +414,23 @@ class Hub:
         readers.edits, self._member_with_topics = {}, member
         number = self._call_number = self._call_number + 1
         timeout_s = min([HOLD_MS / 1000 + LATE_S, *(inbox.call_timeout_s for inbox in refreshing)])
-        self._call = _Call(number, now_s + timeout_s, is_fresh, len(members))
-        data = encode_call(WatchCall(self._process, number, base, is_fresh, readers.positions(), added, removed))
+        patience_s = self._patience_s()
+        may_wait = not self._has_missed_answer
+        is_held = may_wait and not is_fresh
+        is_due = not is_held or patience_s > HOLD_MS / 1000
+        self._call = _Call(number, now_s + min(timeout_s, patience_s), is_fresh, is_held, is_due, len(members))
+        positions = readers.positions()
+        data = encode_call(WatchCall(self._process, number, base, is_fresh, positions, added, removed, may_wait))
         client.call(member, "watch", data, lambda answer: self._put(partial(self._answered, number, answer)))
+
+    def _patience_s(self) -> float:
+        """Returns half of the seconds until the next reader gives up, which leaves the other half for other members.
+
+        A reader whose time is over does not count: its short calls would starve the others on a slow network.
+        """
+        silent_s = self.silent_s
+        limit_s = min((each for each in self._readers.silences_s if each > silent_s), default=math.inf)
+        return max(CALL_S_MIN, (limit_s - silent_s) / 2)
 
     def _end_silence(self, now_s: float, age_s: float = 0.0) -> None:
         self._answered_s, self._answer_age_s = now_s, age_s
@@ -397,8 +440,11 @@ class Hub:
         self._call = self._member_with_topics = None
         self._answered_s -= self._answer_age_s  # the outage may have begun before that answer
         self._answer_age_s = 0.0
+        self._has_missed_answer = True
         self._member_position += 1
-        self._not_before_s = self._runtime.now_s() + self._backoff.next_pause()
+        # In an idle store only the leader answers, so the pauses must leave time to ask every member.
+        pause_s = min(self._backoff.next_pause(), self._patience_s() / PAUSES_MIN)
+        self._not_before_s = self._runtime.now_s() + pause_s
 
     def _answered(self, number: int, data: bytes | None) -> None:
         """Handles the answer to the call with this number. `data` is None if the call has failed.
@@ -432,8 +478,9 @@ class Hub:
             self._member_position += 1
         else:
             self._gone_count = self._abandoned_count = 0
+            self._has_missed_answer = False
             self._backoff.reset()
-            was_idle = isinstance(answer, News) and not answer.changes and not call.is_fresh
+            was_idle = isinstance(answer, News) and not answer.changes and call.is_held
             self._end_silence(self._runtime.now_s(), age_s=CONFIRMED_MS / 1000 if was_idle else 0.0)
             if isinstance(answer, Gone):
                 for inbox in self._readers.at(answer.position):

@@ -206,15 +206,17 @@ class Watchers:
             return
         waiting = _Waiting(topics, call.positions, reply, now_ms + HOLD_MS)
         # Confirm first if the call wants every acknowledged write (`is_fresh`), has no position yet, or is ahead of
-        # this server. Any other call waits if nothing has changed for it, and otherwise gets its changes or `Gone` now.
+        # this server. Any other call gets its changes or `Gone` now. "No change" needs a confirmation, now or later.
         if call.is_fresh or not call.positions or max(call.positions) > state.write_count:
             self._answer_confirmed(waiting, now_ms)
-        elif isinstance(answer := _answer(waiting, state), News) and not answer.changes:
+        elif not isinstance(answer := _answer(waiting, state), News) or answer.changes:
+            reply(encode_answer(answer))
+        elif call.may_wait:
             self._checked_until = state.write_count
             self._waiting[call.process] = waiting
             self._prefix_lengths = None
         else:
-            reply(encode_answer(answer))
+            self._answer_confirmed(waiting, now_ms, state.write_count)
 
     def _update_topics(self, call: WatchCall, now_ms: int) -> Topics | None:
         """Returns the call's topics, and remembers them for the process's next call.
