@@ -7,6 +7,7 @@ The client calls the encoders; the state machine calls the decoders.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from functools import partial
@@ -106,6 +107,11 @@ def check_settings(kind: NameKind, settings: Settings) -> None:
     for setting, value in settings.items():
         if not (allowed := _RANGES[kind][setting]).holds(value):
             raise InvalidArgument(f"{setting}={value!r:.80} must be {allowed.text}")
+
+
+def burst_of(settings: Settings) -> int:
+    """Returns the most tokens that a rate limiter with these settings holds; by default those of one second."""
+    return int(settings.get("burst") or min(math.ceil(settings["per_s"]), COUNT_MAX))
 
 
 def checked_setting(kind: NameKind, name: str, value: Any) -> Any:

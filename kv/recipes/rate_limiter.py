@@ -11,6 +11,9 @@ and C call `take`. A is rejected, sleeps for the time that the store has named, 
 after that rejection, wait at their mailboxes. When A has its tokens, A wakes B, and also C if enough tokens are left
 for both.
 
+B does not ask the store, so it works out by itself whether it can be served in time. A's rejection says when A's tokens
+are there, and B's come at the limiter's rate after that. The rate may have changed, so B reads it before it gives up.
+
 If A is cancelled while its repeated command is in flight, that command may still take tokens. So that they are not
 wasted, B inherits the command, provided that B wants the same number of tokens.
 """
@@ -18,6 +21,8 @@ wasted, B inherits the command, provided that B wants the same number of tokens.
 from __future__ import annotations
 
 import contextlib
+import itertools
+import math
 import os
 import threading
 from collections import OrderedDict
@@ -29,14 +34,18 @@ from weakref import WeakValueDictionary
 
 from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.errors import OperationError
+from raft_actors.errors import OperationError, ServiceUnavailable
 from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
-from raft_actors.kv.errors import RATE_EXCEEDED, RateExceeded
-from raft_actors.kv.protocol.names import RATE, NameKind
+from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
+from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
 from raft_actors.kv.recipes.handle import NamedHandle
 
 ASK_AGAIN_S: Final = 1.0
 """The longest pause of the first waiter, in seconds, so that it notices a change of the settings."""
+SLACK_S: Final = 0.05
+"""Seconds that are added to an advised wait, because the waiters ahead may wake late."""
+BLOCK_TAKERS: Final = 128
+"""The tokens of waiters are summed in blocks of this size, or each `take` would cost as much as the queue is long."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,6 +56,8 @@ class _Taker:
     until_s: float
     mailbox: Mailbox[None]
     """Wakes the taker when it may ask."""
+    number: int = -1
+    """Its position in the order of arrival, once it has joined."""
     may_ask: bool = False
     """Whether the taker may send its command, rather than wait for an earlier taker."""
     has_waited: bool = False
@@ -54,34 +65,120 @@ class _Taker:
     asking: Future[int] | None = None
     """The command in flight of a taker that has waited: its own, or one inherited from a cancelled taker."""
 
+    @property
+    def block(self) -> int:
+        return self.number // BLOCK_TAKERS
+
+
+class _Demand:
+    """The tokens that the waiters of a process want, and when the bucket can supply them. `_Takers.lock` guards it.
+
+    It knows nothing of other processes, which can only make a wait longer.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        """The limiter's settings: at first those of a handle, and then those that a waiter has read."""
+        self.read_s = -math.inf
+        """When a waiter last began to read the settings."""
+        self._due_s = 0.0
+        self._due_count = 0
+        """The bucket holds this many tokens at `_due_s`, by the last rejection and the takes since then."""
+        self._round_trip_s = 0.0
+        self._blocks: dict[int, dict[int, int]] = {}
+        """The tokens that each waiter wants, by its block and then by its number."""
+        self._sums: dict[int, int] = {}
+        """The tokens of each block."""
+
+    def __bool__(self) -> bool:
+        return bool(self._sums)
+
+    def add(self, taker: _Taker) -> None:
+        counts = self._blocks.setdefault(taker.block, {})
+        counts[taker.number] = taker.count
+        self._sums[taker.block] = sum(counts.values())
+
+    def remove(self, taker: _Taker, *, is_served: bool = False) -> None:
+        counts = self._blocks.get(taker.block, {})
+        count = counts.pop(taker.number, 0)
+        if is_served:
+            self._due_count -= count
+        if counts:
+            self._sums[taker.block] = sum(counts.values())
+        else:
+            self._sums.pop(taker.block, None)
+            self._blocks.pop(taker.block, None)
+
+    def record_rejection(self, count: int, due_s: float, round_trip_s: float) -> None:
+        self._due_count, self._due_s, self._round_trip_s = count, due_s, round_trip_s
+
+    def least_wait_s(self, taker: _Taker, now_s: float) -> float:
+        """Returns the seconds that this waiter has to wait at least, unless a waiter ahead of it is cancelled."""
+        own_block = taker.block
+        in_earlier_blocks = sum(count for block, count in self._sums.items() if block < own_block)
+        in_own_block = sum(count for number, count in self._blocks[own_block].items() if number <= taker.number)
+        return self._supply_s(in_earlier_blocks + in_own_block, now_s)
+
+    def advised_wait_s(self, count: int, now_s: float) -> float:
+        """Returns the seconds after which all waiters have been served, and the bucket holds `count` tokens."""
+        count += sum(self._sums.values())
+        # Each time that the bucket is full, it gains nothing until a waiter's command arrives.
+        idle_s = 2 * self._round_trip_s * math.ceil(count / burst_of(self.settings))
+        return max(0.0, self._supply_s(count, now_s)) + idle_s + SLACK_S
+
+    def _supply_s(self, count: int, now_s: float) -> float:
+        """Returns the seconds until the bucket has supplied `count` tokens."""
+        per_s: float = self.settings["per_s"]
+        # A rejection that names a longer wait than an empty bucket needs is from before a rise of the rate.
+        return min(self._due_s - now_s + (count - self._due_count) / per_s, count / per_s)
+
 
 class _Takers:
     """The calls of this process that want tokens of one limiter, in order of arrival. Thread-safe."""
 
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
+    def __init__(self, settings: Settings) -> None:
+        self.lock = threading.RLock()
+        self.demand = _Demand(settings)
         self._takers: OrderedDict[_Taker, None] = OrderedDict()
-        self.wait_ms = 0
-        """The wait that the last rejection reported, or 0 if none of the current takers has been rejected."""
+        self._numbers = itertools.count()
+        self._is_scarce = False
+        """Whether a taker has been rejected since the queue was last empty."""
 
     def join(self, taker: _Taker) -> None:
         """Appends the taker. It may ask at once if it is alone, or if no taker has been rejected."""
-        with self._lock:
+        with self.lock:
+            taker.number = next(self._numbers)
             self._takers[taker] = None
-            taker.may_ask = not self.wait_ms or len(self._takers) == 1
+            taker.may_ask = not self._is_scarce or len(self._takers) == 1
 
-    def record_rejection(self, taker: _Taker, wait_ms: int) -> None:
+    def record_rejection(self, taker: _Taker, due_s: float, round_trip_s: float) -> None:
         """Records that tokens are scarce. The rejected taker may ask again only if it is the first."""
-        with self._lock:
-            self.wait_ms = wait_ms
+        with self.lock:
+            self._is_scarce = True
+            self.demand.record_rejection(taker.count, due_s, round_trip_s)
+            self.demand.add(taker)
             taker.may_ask = taker is next(iter(self._takers))
 
-    def leave(self, taker: _Taker, tokens_left: int = 0) -> None:
-        """Removes the taker, and wakes the next one and all that the remaining tokens would serve. Idempotent."""
-        with self._lock:
+    def is_late(self, taker: _Taker, now_s: float) -> bool:
+        """Returns whether the taker's deadline comes before its tokens. If so, its tokens delay no other waiter."""
+        with self.lock:
+            self.demand.add(taker)
+            if taker.may_ask or now_s + max(0.0, self.demand.least_wait_s(taker, now_s)) < taker.until_s:
+                return False
+            self.demand.remove(taker)
+            return True
+
+    def leave(self, taker: _Taker, tokens_left: int | None = None) -> None:
+        """Removes the taker, and wakes the next one and all that the remaining tokens would serve. Idempotent.
+
+        `tokens_left` is None if the taker has got no tokens.
+        """
+        with self.lock:
+            self.demand.remove(taker, is_served=tokens_left is not None)
+            tokens_left = tokens_left or 0
             self._takers.pop(taker, None)
             if not self._takers:
-                self.wait_ms = 0
+                self._is_scarce = False
             for position, successor in enumerate(self._takers):
                 tokens_left -= successor.count
                 # Stop at a taker that is already awake, or that the tokens do not cover. The taker at position 0 is
@@ -112,7 +209,7 @@ class _RateLimiter(NamedHandle):
         self._requests.take(self._name, count, self._declared())  # bad input is rejected before it waits
         await self._adopt("per_s", self._answer_s(until_s))
         taker = _Taker(plain(count), until_s, self._waiter.mailbox())
-        takers = _takers.setdefault((self._calls.store_key, self._name), _Takers())
+        takers = _takers.setdefault((self._calls.store_key, self._name), _Takers(self._known_settings()))
         try:
             takers.join(taker)
             takers.leave(taker, tokens_left=await self._contend(taker, takers))
@@ -124,28 +221,57 @@ class _RateLimiter(NamedHandle):
         """Returns once the taker has its tokens, with the number that are left."""
         while True:
             await self._wait_until_may_ask(taker, takers)
+            asked_s = self._calls.now_s()
             try:
                 return await self._ask(taker)
             except RateExceeded as rejection:
                 self._note_settings_ok()
-                takers.record_rejection(taker, rejection.wait_ms)
-                wait_s = rejection.wait_ms / 1000
-                if self._calls.now_s() + wait_s > taker.until_s:
-                    raise
+                now_s, wait_s = self._calls.now_s(), rejection.wait_ms / 1000
+                takers.record_rejection(taker, now_s + wait_s, round_trip_s=now_s - asked_s)
+                if now_s + wait_s > taker.until_s:
+                    takers.leave(taker)
+                    if not takers.demand:
+                        raise
+                    await self._read_settings(taker, takers)
+                    raise self._rejection(taker, takers, wait_s) from None
             taker.has_waited = True
             if taker.may_ask:
                 await self._waiter.sleep(min(wait_s, ASK_AGAIN_S))
 
     async def _wait_until_may_ask(self, taker: _Taker, takers: _Takers) -> None:
-        """Raises `RateExceeded` if earlier callers still wait for tokens at the deadline."""
+        """Raises `RateExceeded` as soon as the tokens of this taker and of those ahead cannot arrive in time."""
         while not taker.may_ask:
             taker.has_waited = True
             self._calls.require_open()  # the caller ahead may use another client
-            if self._calls.now_s() >= taker.until_s:
-                raise RATE_EXCEEDED.of(wait_ms=takers.wait_ms)
+            now_s = self._calls.now_s()
+            is_rate_old = taker.until_s < math.inf and now_s >= takers.demand.read_s + POLL_S
+            if takers.is_late(taker, now_s) or is_rate_old:
+                await self._read_settings(taker, takers)
+                if takers.is_late(taker, self._calls.now_s()):
+                    raise self._rejection(taker, takers)
             with contextlib.suppress(Late):
                 await taker.mailbox.get(min(POLL_S, self._calls.left_s(taker.until_s)))
                 return
+
+    def _known_settings(self) -> Settings:
+        """Returns the settings as this handle knows them, which may be out of date. If it knows no rate, the store
+        rejects its command."""
+        return {"per_s": 1, **self._adopted, **self._settings}
+
+    async def _read_settings(self, taker: _Taker, takers: _Takers) -> None:
+        """Updates the settings by which the waits are worked out. In an outage, the known ones stay."""
+        takers.demand.read_s = self._calls.now_s()
+        with contextlib.suppress(ServiceUnavailable):
+            stored = await self._stored_settings(min(POLL_S, self._answer_s(taker.until_s)))
+            settings = takers.demand.settings = {**self._known_settings(), **stored}
+            if taker.count > burst_of(settings):  # no wait would help
+                raise BURST_EXCEEDED.of(count=taker.count, burst=burst_of(settings))
+
+    def _rejection(self, taker: _Taker, takers: _Takers, least_s: float = 0.0) -> Exception:
+        """Returns the error for a late taker. Its next `take` will be last in the queue, so all waiters count."""
+        with takers.lock:
+            wait_s = max(least_s, takers.demand.advised_wait_s(taker.count, self._calls.now_s()))
+        return RATE_EXCEEDED.of(wait_ms=math.ceil(wait_s * 1000))
 
     async def _ask(self, taker: _Taker) -> int:
         """Returns the result of an inherited command if that succeeds, and otherwise sends the taker's own command."""
@@ -181,7 +307,8 @@ class RateLimiter(_RateLimiter):
     """A rate limiter, from `store.rate_limiter(name)`, shared by all processes.
 
     It is a token bucket, which gives out at most `burst + per_s * T` tokens in any T seconds. The callers in one
-    process are served in order. A caller that gives up while it waits has used no tokens.
+    process are served in order, but a process that takes tokens in a loop can starve another. A `take` that raises
+    `RateExceeded` has used no tokens. A cancelled one may have used them.
 
     Example:
         store.rate_limiter("llm", per_s=10).take()  # returns when the call may be made
@@ -199,7 +326,7 @@ class RateLimiter(_RateLimiter):
 
         Raises:
             RateExceeded: The tokens will not be available in time, and none were taken. Raised as soon as that is
-                known.
+                known. The tokens of this process's earlier callers count too, also for the error's `wait_ms`.
             InvalidArgument: `count` is above `burst`; or this object's `per_s` or `burst` differs from the stored
                 value; or neither the store nor this object has a `per_s`.
             StoreFull: 100,000 other limiters are active, and the store's quota has no free space for this one.

@@ -12,7 +12,6 @@ and snapshots and listings read them in steps, like all keys.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from struct import Struct
@@ -29,6 +28,7 @@ from raft_actors.kv.protocol.names import (
     Declared,
     NameKind,
     Settings,
+    burst_of,
     decode_name,
     decode_settings,
     encode_settings,
@@ -58,8 +58,7 @@ class TokenBucket(NamedTuple):
 
     @property
     def burst(self) -> int:
-        """The most tokens that it holds; by default those of one second."""
-        return int(self.settings.get("burst") or min(math.ceil(self.settings["per_s"]), COUNT_MAX))
+        return burst_of(self.settings)
 
     @property
     def gain_per_ms(self) -> int:
