@@ -802,7 +802,10 @@ class KVMachine:
     def _names(self, query: bytes) -> bytes:
         kind, prefix, start_after, limit = names.decode_names_query(query)
         table = self._named[kind]
-        page = NameTable(self._keys, kind).page(table.names_in_use(), prefix, start_after, limit)
+        if limit == 1 and prefix > start_after and table.settings(prefix):
+            page = [prefix]  # a handle reads its own settings, which must not cost a pass over all names
+        else:
+            page = NameTable(self._keys, kind).page(table.names_in_use(), prefix, start_after, limit)
         return names.encode_names((name, table.settings(name)) for name in page)
 
     # -- snapshots --------------------------------------------------------------------------------------------------

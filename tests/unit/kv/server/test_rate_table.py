@@ -226,6 +226,16 @@ class TestSettings:
         assert [decode_number(limiters.apply(names.encode_forget(KIND, "x"))) for _ in range(2)] == [1, 0]
         assert (limiters.names(), limiters.machine.next_due_ms) == ({}, None)
 
+    def test_reading_the_settings_of_one_name_visits_no_other(
+        self, limiters: Limiters, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        for name in ("user/1", "user/10"):
+            limiters.take(name=name)
+        assert list(limiters.names("user/", limit=1)) == ["user/1"]
+        assert list(limiters.names("user/1", "user/1", limit=1)) == ["user/10"]
+        monkeypatch.delattr(rate_limits.RateTable, "names_in_use")
+        assert limiters.names("user/1", limit=1) == {"user/1": TEN}
+
     def test_names_come_in_pages(self, limiters: Limiters) -> None:
         for name in ("a", "b/2", "b/4", "c"):
             limiters.take(name=name)
