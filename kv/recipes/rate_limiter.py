@@ -54,6 +54,7 @@ class _Taker:
 
     count: int
     until_s: float
+    """The deadline, or 0 for a call that does not wait."""
     mailbox: Mailbox[None]
     """Wakes the taker when it may ask."""
     number: int = -1
@@ -243,6 +244,12 @@ class _RateLimiter(NamedHandle):
         while not taker.may_ask:
             taker.has_waited = True
             self._calls.require_open()  # the caller ahead may use another client
+            if not taker.until_s:
+                # Leave before the read. Or a stream of such calls keeps the queue from emptying, and so from learning
+                # that tokens are no longer scarce.
+                takers.leave(taker)
+                await self._read_settings(taker, takers)
+                raise self._rejection(taker, takers)
             now_s = self._calls.now_s()
             is_rate_old = taker.until_s < math.inf and now_s >= takers.demand.read_s + POLL_S
             if takers.is_late(taker, now_s) or is_rate_old:
@@ -259,10 +266,14 @@ class _RateLimiter(NamedHandle):
         return {"per_s": 1, **self._adopted, **self._settings}
 
     async def _read_settings(self, taker: _Taker, takers: _Takers) -> None:
-        """Updates the settings by which the waits are worked out. In an outage, the known ones stay."""
-        takers.demand.read_s = self._calls.now_s()
+        """Updates the settings by which the waits are worked out. Without an answer in time, the known ones stay."""
+        now_s = self._calls.now_s()
+        left_s = taker.until_s - now_s if taker.until_s else self._calls.timeout_s
+        if left_s <= 0:
+            return
+        takers.demand.read_s = now_s
         with contextlib.suppress(ServiceUnavailable):
-            stored = await self._stored_settings(min(POLL_S, self._answer_s(taker.until_s)))
+            stored = await self._stored_settings(min(POLL_S, left_s))
             settings = takers.demand.settings = {**self._known_settings(), **stored}
             if taker.count > burst_of(settings):  # no wait would help
                 raise BURST_EXCEEDED.of(count=taker.count, burst=burst_of(settings))

@@ -37,7 +37,7 @@ class TestBehindOthersAtARateLimiter:
         """Returns the advised wait in seconds."""
         began_s = sim.now_s
         with pytest.raises(kv.RateExceeded) as rejection:
-            sim.gather(*filter(None, [limiter.take(count, timeout_s=timeout_s)]))
+            sim.gather(limiter.take(count, timeout_s=timeout_s))  # a blocking `take` raises before `gather` runs
         assert sim.now_s - began_s < AT_ONCE_S
         return rejection.value.wait_ms / 1000
 
@@ -116,13 +116,32 @@ class TestBehindOthersAtARateLimiter:
         with pytest.raises(kv.InvalidArgument, match="burst"):
             self.crowded(sim, [1], per_s=1, burst=1).rate_limiter("x").take(2, timeout_s=0)
 
-    def test_an_outage_delays_the_rejection_by_a_second_at_most(self, sim: Simulation[kv.Client]) -> None:
+    def test_a_stream_of_callers_that_do_not_wait_recovers_from_one_rejection(self, sim: Simulation[kv.Client]) -> None:
+        sim.faults.delay((5, 5))
+        limiter = self.crowded(sim, [], per_s=400, burst=400).aio.rate_limiter("x", per_s=400)
+
+        async def is_served(number: int) -> bool:
+            await asyncio.sleep(number / 200)
+            try:
+                await limiter.take(1 if number else 400, timeout_s=0)
+            except kv.RateExceeded:
+                return False
+            return True
+
+        served = sim.gather(*map(is_served, range(80)))
+        assert not served[0]
+        assert all(served[30:])
+
+    @pytest.mark.parametrize(("timeout_s", "delay_s"), [(0, 1), (0.2, 0.2), (30, 1)])
+    def test_an_outage_delays_the_rejection_by_a_second_or_the_timeout_at_most(
+        self, sim: Simulation[kv.Client], timeout_s: float, delay_s: float
+    ) -> None:
         limiter = self.crowded(sim, [1], per_s=1 / 60, burst=1).rate_limiter("x", per_s=1 / 60)
         sim.faults.partition([0], [1], [2])
         began_s = sim.now_s
         with pytest.raises(kv.RateExceeded):
-            limiter.take(timeout_s=30)
-        assert sim.now_s - began_s < 1 + AT_ONCE_S
+            limiter.take(timeout_s=timeout_s)
+        assert sim.now_s - began_s < delay_s + AT_ONCE_S
 
 
 def member_of_watches(store: kv.Client) -> int:
