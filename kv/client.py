@@ -569,7 +569,7 @@ class Client:
             since: The version of a change. The watch skips the current keys, and resumes after that change.
             silence_s: If the store does not answer for this many seconds, this call or the iteration raises `NoQuorum`.
                 The time counts from the store's last answer, which in an idle store may be 3 s older than the outage.
-                A silent member is left for another in time. Allow for an election, during which no member answers.
+                If one member hangs, the watch moves to another. Allow 5 s or more for an election.
 
         Raises:
             HistoryGone: No member still has the changes after `since`. A watch with `since` also raises this during

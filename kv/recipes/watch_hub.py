@@ -62,7 +62,7 @@ CALL_S_MIN: Final = 0.1
 PAUSE_S: Final = (0.02, 1.0)
 """Seconds to wait before a retry: the initial pause and the maximum."""
 PAUSES_MIN: Final = 8
-"""So many pauses fit into the time that one call may take."""
+"""A pause is cut short so that at least this many fit into the time that one call may take."""
 UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024
 """Flow control: once a reader has this many bytes of unread changes, the hub fetches no more for that reader."""
 CHANGE_BYTES: Final = 200
