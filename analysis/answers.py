@@ -179,7 +179,7 @@ def _unanswered(run: Run) -> Iterator[Finding]:
     for is_own, whose in (
         (~of_actors & ~of_setup, "of your program"),
         (of_actors, "of durable actors"),
-        (of_setup, "that load the keys and read them back"),
+        (of_setup, "that prepare the experiment or read the keys back"),
     ):
         if len(failed := run.ops[is_own & has_failed]):
             text = f"{len(failed):,} of {counted(is_own.sum(), 'operation')} {whose} failed"

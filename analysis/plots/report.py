@@ -161,7 +161,7 @@ def _contents(run: Run) -> str:
     done = [f"{counted((~is_activation).sum(), 'call')} of {' and '.join(callees)}"] if callees else []
     done += [f"{counted(own_count, 'operation')} of your program"] if own_count or not done else []
     if setup_count := (run.ops["client"] == SETUP_CLIENT).sum():
-        done.append(f"{setup_count:,} that only load the keys and read them back")
+        done.append(f"{setup_count:,} that prepare the experiment or read the keys back")
     members = f", on a store of {counted(size, 'member')}" if (size := run.meta.get("cluster_size")) else ""
     origin = f", {origin_of(run)}" if origin_of(run) else ""
     return f"{end_ns(run) / 1e9:,.1f} s{origin}: {', and '.join(done)}{members}"
@@ -233,7 +233,8 @@ def _store(run: Run) -> Iterator[str]:
     yield table("Stalls", stalls(run), STALLS_NOTE)
     yield table("Snapshots", snapshots(run), SNAPSHOTS_NOTE)
     yield table("Operations of your program", summary(program_ops(run)), OPERATIONS_NOTE)
-    yield table("Operations that load the keys and read them back", summary(run.ops[run.ops["client"] == SETUP_CLIENT]))
+    setup_ops = run.ops[run.ops["client"] == SETUP_CLIENT]
+    yield table("Operations that prepare the experiment or read the keys back", summary(setup_ops))
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
     yield table("Operations with a due time, timed from their invocation instead", summary(due_ops))
     yield table("Operations that load and save durable actors", summary(run.ops[of_actors]), OPERATIONS_NOTE)

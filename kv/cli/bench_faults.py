@@ -5,7 +5,8 @@ in a simulation (bench_simulated.py). The experiment only makes the load and the
 `raft_actors.analysis`, so a user who loads the run gets the same ones.
 
 A second client writes all keys before the experiment, so that each get finds a value. It reads them back at the end, so
-that a lost write would show. Its operations are recorded and checked, but are in no step.
+that a lost write would show. Its operations are recorded and checked, but are in no step. The same goes for the
+operations that warm a step's client up.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ WRITER: Final = "writer"
 READER: Final = "reader"
 CHAOS_KEYS: Final = 20
 """A stale read shows only if its key was written a moment ago, so random faults need a load with few keys."""
+WARM_UP_ROUNDS: Final = 20
+"""A step's client first makes this many puts and gets, to find the leader and to learn the usual response times."""
 PROGRESS_S: Final = 15.0
 NOT_INJECTED: Final[Sequence[Any]] = (None,)
 NOTES: Final = {
@@ -120,6 +123,10 @@ class Backend(ABC):
         return True
 
 
+Connect: TypeAlias = Callable[[str | None], kv.Client]
+"""Returns a new client with this label, which stays open until the experiment has ended, even after Ctrl-C."""
+
+
 class Recorded(NamedTuple):
     """An experiment that has ended."""
 
@@ -158,21 +165,28 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sweep:
-    """Runs the load for `seconds` under each combination of a rate, a delay and a share of lost calls."""
+    """Runs the load for `seconds` under each combination of a rate, a delay and a share of lost calls.
+
+    Each step has a new client, because a client adapts its timeouts and repeats to the answers that it has seen.
+    """
 
     rates: Sequence[float]
     delays_ms: Sequence[int]
     shares: Sequence[float]
     seconds: float
 
-    def run(self, setup: Setup, backend: Backend, store: kv.Client) -> None:
+    def run(self, setup: Setup, backend: Backend, connect: Connect) -> None:
         steps = list(starmap(Step, product(self.rates, self.delays_ms or NOT_INJECTED, self.shares or NOT_INJECTED)))
         for number, each in enumerate(steps, start=1):
             with backend.step(f"waiting for a whole store, before step {number}"):
                 wait_until_whole(backend, setup.members)
+            with backend.step(f"warming up the client of step {number}"):
+                store = connect(f"step-{number}")
+                _warm_up(store, setup)
             with backend.step(f"sending {each}", shows_progress=True):
                 backend.say(f"Step {number} of {len(steps)}: {each}, for {self.seconds:g} s.")
                 self._run_step(each, setup, backend, store)
+                store.close()
 
     def _run_step(self, each: Step, setup: Setup, backend: Backend, store: kv.Client) -> None:
         # A fault of 0 is injected too, so that the run tells that step from the time between two steps.
@@ -211,6 +225,14 @@ class Sweep:
         return Results(table[[*swept, *measures, "warning", "evidence"]], [])
 
 
+def _warm_up(store: kv.Client, setup: Setup) -> None:
+    key = setup.keys[0]
+    with store._calls.records.as_setup():
+        for _ in range(WARM_UP_ROUNDS):
+            store.submit_put(key, "x" * setup.value_bytes, timeout_s=STALL_S).result()
+            store.submit_get(key, timeout_s=STALL_S).result()
+
+
 @dataclass(frozen=True, slots=True)
 class LeaderKills:
     """Kills both processes of the leader `count` times under the load, each time in a whole store."""
@@ -218,7 +240,9 @@ class LeaderKills:
     count: int
     rate: float
 
-    def run(self, setup: Setup, backend: Backend, store: kv.Client) -> None:
+    def run(self, setup: Setup, backend: Backend, connect: Connect) -> None:
+        with backend.step("connecting the client"):
+            store = connect(None)
         is_over, rng = False, random.Random(f"{setup.seed}/kills")
         calls = takewhile(lambda _: not is_over, setup.calls(self.rate))
         with backend.in_background(send_when_due(store, calls, backend.now_s)) as check_load:
@@ -268,11 +292,11 @@ class Chaos:
     def faults(self, setup: Setup) -> list[Entry]:
         return draw_series(random.Random(f"{setup.seed}/chaos"), (WRITER, READER), setup.members, self.seconds)
 
-    def run(self, setup: Setup, backend: Backend, store: kv.Client) -> None:
+    def run(self, setup: Setup, backend: Backend, connect: Connect) -> None:
         is_over, keys, listed = False, setup.keys[:CHAOS_KEYS], self.faults(setup)
         with ExitStack() as stack:
             with backend.step("connecting the clients"):
-                clients = [stack.enter_context(backend.connect(each, setup.timeout_s)) for each in (WRITER, READER)]
+                clients = [connect(WRITER), connect(READER)]
                 wait_until_whole(backend, setup.members)
             checks = []
             for read_share, client in zip((0, 1), clients, strict=True):
@@ -319,11 +343,14 @@ Experiment: TypeAlias = Sweep | LeaderKills | Chaos
 def conduct(experiment: Experiment, setup: Setup, backend: Backend, path: Path) -> Recorded:
     """Loads the keys, runs the experiment, and reads the keys back. The backend's store records into `path`."""
     with ExitStack() as stack:
+
+        def connect(label: str | None) -> kv.Client:
+            return stack.enter_context(backend.connect(label, setup.timeout_s))
+
         with backend.step("loading the keys"):
-            store = stack.enter_context(backend.connect(None, setup.timeout_s))
             setup_client = stack.enter_context(backend.connect(SETUP_CLIENT, STALL_S))
             setup_client.put_many(dict.fromkeys(setup.keys, "x" * setup.value_bytes))
-        is_complete = backend.completes(partial(experiment.run, setup, backend, store))
+        is_complete = backend.completes(partial(experiment.run, setup, backend, connect))
         with backend.step("reading the keys back"):
             backend.inject.heal()  # after Ctrl-C, a fault may be in force
             setup_client.get_many(setup.keys)

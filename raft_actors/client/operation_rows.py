@@ -22,7 +22,7 @@ from raft_actors.client.operation import OperationReport, Result
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.recording.recorder import NullRecorder, Recorder
-from raft_actors.recording.schema import STEP_END, STEP_START, Row
+from raft_actors.recording.schema import SETUP_CLIENT, STEP_END, STEP_START, Row
 
 Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
@@ -109,7 +109,7 @@ class Records:
 
     def __init__(self, recorder: Recorder | None, label: str | None, runtime: ClientRuntime = REAL) -> None:
         self.recorder: Final = recorder or NullRecorder()
-        self.label: Final = label
+        self.label = label
         self._runtime = runtime
         self._prefix = self._runtime.rng.randbytes(6).hex()
         self._numbers: defaultdict[int, count[int]] = defaultdict(partial(count, 1))
@@ -129,6 +129,15 @@ class Records:
             yield
         finally:
             self.record_event(STEP_END, step=step)
+
+    @contextmanager
+    def as_setup(self) -> Iterator[None]:
+        """Records the operations that begin during the block as `SETUP_CLIENT`'s, so that they are in no step."""
+        label, self.label = self.label, SETUP_CLIENT
+        try:
+            yield
+        finally:
+            self.label = label
 
     def record_event(self, kind: str, **details: object) -> None:
         if self.recorder.enabled:

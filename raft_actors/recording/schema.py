@@ -48,7 +48,7 @@ PARTS_SINCE_FORMAT: Final = 15
 ABANDONED: Final = ("ClientClosed", "OperationError")
 """The `error` of an operation whose client was closed, and of one that was cancelled before it was sent."""
 SETUP_CLIENT: Final = "bench-setup"
-"""The `client` that loads the keys of a fault experiment, and reads them back. Its operations are in no step."""
+"""The `client` of the operations that prepare a fault experiment, or read its keys back. They are in no step."""
 STEP_START: Final = "step_start"
 STEP_END: Final = "step_end"
 """The kinds of the events that enclose a `mark_step` block. Both have its random id, and the first its parameters."""

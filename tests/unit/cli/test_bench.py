@@ -337,11 +337,14 @@ def test_a_sweep_outwaits_the_lost_calls_of_each_step(monkeypatch: pytest.Monkey
     _, setup, sweep = run_experiment.call_args.args
     assert (setup.workload, setup.address, sweep) == ("ycsb-a", None, Sweep([50], [], [0.1, 0], 20))
     done = Mock(step=lambda *_, **__: nullcontext(), say=str, **{"send_when_due.return_value": []})
-    for name in ("wait_until_whole", "send_when_due"):
+    for name in ("wait_until_whole", "_warm_up", "send_when_due"):
         monkeypatch.setattr(bench_faults, name, getattr(done, name))
-    sweep.run(setup, done, done)
-    one_step = ["wait_until_whole", "inject.drop", "send_when_due", "inject.heal"]
-    assert [name for name, _, _ in done.mock_calls] == [*one_step, "sleep", *one_step]
+    sweep.run(setup, done, done.connect)
+    step, close = (
+        ["wait_until_whole", "connect", "_warm_up", "inject.drop", "send_when_due", "inject.heal"],
+        "connect().close",
+    )
+    assert [name for name, _, _ in done.mock_calls] == [*step, "sleep", close, *step, close]
     assert done.inject.drop.call_args_list == [call(request=0.1, reply=0.1), call(request=0, reply=0)]
     assert done.sleep.call_args.args[0] > 4
 
@@ -354,7 +357,7 @@ def test_a_step_whose_length_was_announced_prints_no_reminder(
         return nullcontext()
 
     monkeypatch.setattr(demo_steps, "repeating", remind_at_once)
-    for name in ("wait_until_whole", "send_when_due"):
+    for name in ("wait_until_whole", "_warm_up", "send_when_due"):
         monkeypatch.setattr(bench_faults, name, MagicMock())
     Sweep([50], [], [0], 20).run(MagicMock(), Mock(step=bench_results.step), Mock())
     printed = capsys.readouterr().err

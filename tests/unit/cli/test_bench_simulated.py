@@ -91,6 +91,17 @@ def test_seeds_give_their_median_and_range_and_each_run_names_the_command_that_r
         pd.testing.assert_frame_equal(getattr(again, frame), getattr(runs[1], frame))
 
 
+@pytest.mark.usefixtures("figures")
+def test_a_step_is_as_fast_after_a_slow_step_as_alone_and_its_warm_up_is_in_no_row(tmp_path: Path) -> None:
+    (alone,), (slow, after) = (
+        json.loads(bench(f"bench --simulate --delay {delays} --seconds 1", tmp_path).stdout)
+        for delays in ("0", "1000,0")
+    )
+    assert [row["count"] for row in (alone, slow, after)] == [50, 50, 50]
+    assert after["max_ms"] < 1.5 * alone["max_ms"]
+    assert alone["max_ms"] < 1.5 * alone["p50_ms"], "no measured call has to find the leader"
+
+
 def test_each_kill_has_its_election_and_the_worst_seed_decides_the_exit_code(
     tmp_path: Path, figures: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
