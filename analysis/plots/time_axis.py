@@ -13,10 +13,10 @@ from itertools import cycle, pairwise
 from textwrap import shorten
 from typing import Any, Final
 
-import pandas as pd
+import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
-from matplotlib.collections import LineCollection
+from matplotlib.collections import LineCollection, PolyCollection
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
@@ -79,20 +79,25 @@ def shade_faults(axes: Axes, run: Run) -> list[Artist]:
     """Draws a line where each fault began, and shades the time that it lasted. Returns a legend's entry per kind."""
     colours, starts = _colours(run), run.faults["t_start"]
     opacity = 1.0 if len(starts) <= OPAQUE_MARKS_MAX else 0.35
-    ends = fault_ends(run.faults).clip(upper=end_ns(run))
     line_colours = [colours[kind] for kind in run.faults["kind"]]
     _draw_vertical_lines(axes, starts, color=line_colours, linewidth=0.9, alpha=opacity)
-    for kind, start, end in _shaded_spans(run.faults["kind"], starts, ends):
-        axes.axvspan(start / 1e9, end / 1e9, color=colours[kind], alpha=SHADE, linewidth=0, zorder=0)
+    if spans := _shaded_spans(run):
+        # One artist, because `axvspan` takes milliseconds for each shade.
+        corners = [[(start, 0), (start, 1), (end, 1), (end, 0)] for _, start, end in spans]
+        style: dict[str, Any] = {"facecolors": [colours[kind] for kind, _, _ in spans], "alpha": SHADE, "linewidths": 0}
+        shades = PolyCollection(corners, transform=axes.get_xaxis_transform(), zorder=0, **style)
+        axes.add_collection(shades, autolim=False)
     return [Patch(facecolor=(colour, SHADE), edgecolor=colour, label=literal(kind)) for kind, colour in colours.items()]
 
 
-def _shaded_spans(kinds: pd.Series[Any], starts: pd.Series[int], ends: pd.Series[int]) -> list[tuple[str, int, int]]:
-    """Returns spans that do not overlap, each with the kind of the newest fault in force: shades would add up."""
-    spans: list[tuple[str, int, int]] = []
-    kind_of, start_of, end_of = kinds.to_numpy(), starts.to_numpy(), ends.to_numpy()
-    for start, end in pairwise(sorted({*starts, *ends})):
-        for kind in kind_of[(start_of <= start) & (end <= end_of)][-1:]:
+@cached
+def _shaded_spans(run: Run) -> list[tuple[str, float, float]]:
+    """Returns spans in seconds, each with the kind of the newest fault in force. None overlap: shades would add up."""
+    spans: list[tuple[str, float, float]] = []
+    kinds, starts = run.faults["kind"].to_numpy(), run.faults["t_start"].to_numpy() / 1e9
+    ends = fault_ends(run.faults).clip(upper=end_ns(run)).to_numpy() / 1e9
+    for start, end in pairwise(np.union1d(starts, ends).tolist()):
+        for kind in kinds[(starts <= start) & (end <= ends)][-1:]:
             is_continued = bool(spans) and (spans[-1][0], spans[-1][2]) == (kind, start)
             spans.append((kind, spans.pop()[1] if is_continued else start, end))
     return spans

@@ -8,22 +8,26 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import takewhile
-from typing import Any, Final
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, reject_several_runs, require_run
 from raft_actors.analysis.frames import detail, events_of, rows_with, typed_table
-from raft_actors.analysis.run import Run, cached, trimmed_until_ns
+from raft_actors.analysis.run import Run, cached, trimmed_until_ns, with_cache
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_answered, is_failure
-from raft_actors.analysis.stats.faults import aftermaths, fault_ends
+from raft_actors.analysis.stats.faults import aftermaths, fault_ends, first_starts_from
 from raft_actors.analysis.stats.gaps import GAP, NEVER, Gaps, Outage, end_of, gaps_of_run, run_end
+from raft_actors.analysis.stats.intervals import in_flight, least_from
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import quantiles_by
 from raft_actors.analysis.wording import duration, fault_name
@@ -104,17 +108,18 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         ConfigError: `run` is not a run.
         RunError: A `leader` event has no member or term.
     """
-    ops, t_run_end = require_run(run).ops, run_end(run.ops, run.events, run.meta.get("t_end"))
-    invoked, op_ends = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(t_run_end).to_numpy("int64")
+    run = with_cache(require_run(run))
+    ops = run.ops
     events_skew_ns, ops_skew_ns = (clock_bound(run, name, "faults") for name in ("events", "ops"))
     gaps, changes = gaps_of_run(run, frozenset(writes)), _leader_changes(ops, run.events)
     roles = events_of(run, "role")
-    campaigns = np.array([each.at_ns for each in roles if each.details.get("role") in CANDIDATES], dtype="int64")
-    elected = np.array([change.t_leader for change in changes], dtype="int64")
-    committed_ns, committed_terms = _answers(ops, "t_return", "term")
-    periods, is_in_force = _periods(run, gaps, ops_skew_ns), fault_ends(run.faults) == NEVER
+    campaigns = sorted(each.at_ns for each in roles if each.details.get("role") in CANDIDATES)
+    elected = sorted(change.t_leader for change in changes)
+    periods, is_in_force = _periods(run, gaps, ops_skew_ns), fault_ends(run.faults).to_numpy() == NEVER
     period_starts, period_ends, _ = periods.T
-    costs, fault_ids, rows = _Costs(ops), run.faults["fault_id"].to_numpy(), []
+    costs = _costs_of_faults(run, periods, ops_skew_ns)
+    first_commits_ms = _first_commits_ms(ops, changes, periods, ops_skew_ns)
+    fault_ids, rows = run.faults["fault_id"].to_numpy(), []
     for position, fault in enumerate(run.faults.itertuples()):
         start, period_end, next_start = periods[position].tolist()
         is_overlapping = (period_starts < period_end) & (period_ends > start)
@@ -122,30 +127,18 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         # The answer that ends a period follows the election, even if the members' clocks say otherwise.
         search_end = min(next_start, period_end + ops_skew_ns + 2 * events_skew_ns)
         elect_ms = _first_ms(elected, start, search_end, events_skew_ns)
-        term_before = max((change.term for change in changes if change.t_leader < start), default=0)
-        of_new_term = committed_ns[committed_terms > term_before]
-        # An operation that the next fault held up for most of its time is a cost of that fault.
-        is_own = (invoked <= start) | ((invoked + op_ends) // 2 <= next_start)
-        # The clocks of operations and faults differ by up to `ops_skew_ns`. So count with both extremes, and report
-        # a cost only if the two counts agree.
-        sure_costs, possible_costs = (
-            costs.of(is_own & (invoked + bound_ns <= period_end) & (op_ends >= start + bound_ns))
-            for bound_ns in (ops_skew_ns, -ops_skew_ns)
-        )
         rows.append(
             {
                 "fault_id": fault.fault_id,
                 "kind": fault.kind,
                 "target": fault.target,
                 "t_start": start,
-                "in_force": is_in_force.iloc[position],
+                "in_force": is_in_force[position],
                 "overlaps": ", ".join(fault_ids[is_overlapping]) or None,
                 "detect_ms": _first_ms(campaigns, start, search_end, events_skew_ns),
                 "elect_ms": elect_ms,
-                "first_commit_ms": math.nan
-                if math.isnan(elect_ms)
-                else _first_ms(of_new_term, start, next_start, ops_skew_ns),
-                **{name: cost if cost == possible_costs[name] else None for name, cost in sure_costs.items()},
+                "first_commit_ms": math.nan if math.isnan(elect_ms) else first_commits_ms[position],
+                **costs[position],
                 **gaps.longest(start + 1, period_end),  # a gap that ended with the fault's start is not its gap
             }
         )
@@ -176,14 +169,49 @@ def _periods(run: Run, gaps: Gaps, skew_ns: int) -> Any:
     # One member alone answers a stale read or a lease read, so neither shows that the store has recovered.
     is_local = rows_with(run.ops, "consistency", "stale", "lease")
     invoked, returned = _answers(run.ops, "t_invoke", "t_return", among=~is_local)
-    starts = run.faults["t_start"].to_numpy()
-    rows = []
-    for start, effect_end in zip(starts, aftermaths(run)["end"], strict=True):
-        outage_end = gaps.silent_until(effect_end)
-        answered_again = returned[invoked >= effect_end + skew_ns].min(initial=NEVER)
-        next_start = starts[(starts > start) & (starts >= outage_end)].min(initial=NEVER)
-        rows.append((start, max(outage_end, min(answered_again, next_start)), next_start))
-    return np.array(rows, dtype="int64").reshape(-1, 3)
+    starts, effect_ends = run.faults["t_start"].to_numpy("int64"), aftermaths(run)["end"].to_numpy("int64")
+    outage_ends = np.array([gaps.silent_until(end) for end in effect_ends.tolist()], "int64")
+    answered_again = least_from(invoked, returned, effect_ends + skew_ns, NEVER)
+    next_starts = first_starts_from(starts, outage_ends)
+    return np.column_stack([starts, np.maximum(outage_ends, np.minimum(answered_again, next_starts)), next_starts])
+
+
+def _costs_of_faults(run: Run, periods: Any, skew_ns: int) -> list[dict[str, Any]]:
+    """Returns the `_Costs` of the operations that were in flight in each of the `_periods`."""
+    ops, t_run_end = run.ops, run_end(run.ops, run.events, run.meta.get("t_end"))
+    invoked, ended = ops["t_invoke"].to_numpy("int64"), ops["t_return"].fillna(t_run_end).to_numpy("int64")
+    starts, ends, next_starts = periods.T
+    costs, halfway = _Costs(ops), (invoked + ended) // 2
+
+    @cache
+    def counted_with(margin_ns: int) -> dict[int, dict[str, Any]]:
+        # An operation that the next fault held up for most of its time is a cost of that fault.
+        return {
+            period: costs.of(rows[(invoked[rows] <= starts[period]) | (halfway[rows] <= next_starts[period])])
+            for period, rows in in_flight(invoked, ended, starts + margin_ns, ends - margin_ns)
+        }
+
+    # The clocks of operations and faults differ by up to `skew_ns`. So count with both extremes, and report a cost
+    # only if the two counts agree.
+    sure, possible = counted_with(skew_ns), counted_with(-skew_ns)
+    return [
+        {name: cost if cost == possible[period][name] else None for name, cost in sure[period].items()}
+        for period in range(len(periods))
+    ]
+
+
+def _first_commits_ms(ops: pd.DataFrame, changes: Sequence[_LeaderChange], periods: Any, skew_ns: int) -> list[float]:
+    """Returns for each of the `_periods` the ms until the first answer from a term that had no leader before it."""
+    returned, terms = _answers(ops, "t_return", "term")
+    order = np.argsort(returned, kind="stable")
+    returned, terms = returned[order], terms[order]
+    elected, elected_terms = np.array([(each.t_leader, each.term) for each in changes], "int64").reshape(-1, 2).T
+    found_ms = []
+    for start, _, next_start in periods.tolist():
+        rows = slice(returned.searchsorted(start - skew_ns), returned.searchsorted(next_start, "right"))
+        is_of_new_term = terms[rows] > elected_terms[elected < start].max(initial=0)
+        found_ms.append(_first_ms(returned[rows][is_of_new_term][:1].tolist(), start, next_start, skew_ns))
+    return found_ms
 
 
 @checked(t_end=NANOSECONDS, clock_bound_ns=NANOSECONDS)
@@ -220,7 +248,7 @@ def leader_gaps(
             runs (`concat`).
         RunError: A `leader` event has no member or term.
     """
-    run = ops if isinstance(ops, Run) else None
+    run = with_cache(ops) if isinstance(ops, Run) else None
     is_whole_run = events is None and t_end is None and not clock_bound_ns
     if isinstance(ops, Run):
         t_end = ops.meta.get("t_end") if t_end is None else t_end
@@ -232,18 +260,15 @@ def leader_gaps(
         gaps = gaps_of_run(run, frozenset(writes))
     else:
         gaps = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns)
-    failed = ops[is_failure(ops)]
-    states = events[events["kind"] == "state"]
+    states = events[events["kind"] == "state"].sort_values("t_event", kind="stable")
     roles = events[events["kind"] == "role"].sort_values("t_event", kind="stable")
     roles = roles.assign(term=detail(roles, "term"), why=detail(roles, "why").astype("string")).dropna(subset="why")
-    restarts = list(states[detail(states, "state") == "running"].dropna(subset="member").itertuples())
-    explained_roles = list(roles[["t_event", "member", "term", "why"]].dropna(subset="member").itertuples())
-    invoked, ended, costs_of_failed = failed["t_invoke"].to_numpy("int64"), end_of(failed).to_numpy(), _Costs(failed)
+    restarts = _EventsByMember(states[detail(states, "state") == "running"])
+    explained_roles = _EventsByMember(roles)
+    changes = _leader_changes(ops, events)
+    longest = [gaps.longest(change.t_begin, change.t_answered) for change in changes]
     rows, before = [], None
-    for change in _leader_changes(ops, events):
-        gap = gaps.longest(change.t_begin, change.t_answered)
-        began = INT64_MIN if gap["last_ok_before"] is None else gap["last_ok_before"]
-        costs = costs_of_failed.of((invoked <= change.t_answered) & (ended >= began))
+    for change, gap, costs in zip(changes, longest, _costs_of_changes(ops, changes, longest), strict=True):
         who = {
             "term": change.term,
             "t_leader": change.t_leader,
@@ -254,6 +279,19 @@ def leader_gaps(
         rows.append(who | gap | costs | {"recovered": change.t_answered < INT64_MAX})
         before = change
     return _table(run, [row for row in rows if run is None or _has_operations(run, row["t_leader"])], OF_CHANGE)
+
+
+def _costs_of_changes(
+    ops: pd.DataFrame, changes: Sequence[_LeaderChange], gaps: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Returns the `_Costs` of the failures that were in flight from the answer before each gap to the change's end."""
+    failed = ops[is_failure(ops)]
+    starts = np.array([INT64_MIN if gap["last_ok_before"] is None else gap["last_ok_before"] for gap in gaps], "int64")
+    ends = np.array([change.t_answered for change in changes], "int64")
+    met = in_flight(failed["t_invoke"].to_numpy("int64"), end_of(failed).to_numpy(), starts, ends)
+    costs = _Costs(failed)
+    by_change = {change: costs.of(rows) for change, rows in met}
+    return [by_change[change] for change in range(len(changes))]
 
 
 def longest_gap(run: Run) -> dict[str, Any]:
@@ -290,33 +328,63 @@ def _table(run: Run | None, rows: list[dict[str, Any]], dtypes: dict[str, str]) 
     return table if run is None else table.assign(**dict(warnings_of_gaps(run, table)))
 
 
-def _reason(roles: Sequence[Any], restarts: Sequence[Any], before: _LeaderChange, change: _LeaderChange) -> str | None:
+class _Row(NamedTuple):
+    """An event of a member. Only that of a role has the last two fields."""
+
+    t_event: int
+    member: int
+    term: int | None = None
+    why: str = ""
+
+
+class _EventsByMember:
+    """Searches a member's events by time. The frame must be in order of time."""
+
+    def __init__(self, events: pd.DataFrame) -> None:
+        self._rows: defaultdict[tuple[int, int | None], list[_Row]] = defaultdict(list)
+        """By member and term. Under the term None are all of the member's events."""
+        known = events.dropna(subset="member")
+        for row in map(_Row, *(known[name].tolist() for name in _Row._fields if name in known)):
+            for term in {None, row.term}:
+                self._rows[row.member, term].append(row)
+
+    def first_after(self, member: int, at_ns: int, term: int | None = None) -> _Row | None:
+        rows = self._rows[member, term]
+        position = bisect_right(rows, at_ns, key=attrgetter("t_event"))
+        return rows[position] if position < len(rows) else None
+
+    def before(self, member: int, at_ns: int) -> Iterator[_Row]:
+        """Yields the earlier events, the latest first."""
+        rows = self._rows[member, None]
+        return (rows[at] for at in reversed(range(bisect_left(rows, at_ns, key=attrgetter("t_event")))))
+
+
+def _reason(
+    roles: _EventsByMember, restarts: _EventsByMember, before: _LeaderChange, change: _LeaderChange
+) -> str | None:
     """Returns what the former leader has recorded when it stepped down, and the new leader before it campaigned."""
     # A leader that is cut off may notice that only after its successor's election.
-    of_former = [role for role in roles if role.member == before.leader and role.term == before.term]
-    stepped_down = [role for role in of_former if role.t_event > before.t_leader][:1]
-    of_winner = [role for role in roles if role.member == change.leader and role.t_event < change.t_leader]
-    since_settled = list(takewhile(lambda role: not re.fullmatch(SETTLED, role.why), reversed(of_winner)))[::-1]
+    stepped_down = roles.first_after(before.leader, before.t_leader, before.term)
+    of_winner = roles.before(change.leader, change.t_leader)
+    since_settled = list(takewhile(lambda role: not re.fullmatch(SETTLED, role.why), of_winner))[::-1]
     by_member = defaultdict(list)
     is_handed_over = any(role.why == HANDED_OVER for role in since_settled)
     if not is_handed_over and (term := _deposing_term(roles, restarts, before, change)):
         by_member[before.leader].append(f"saw the higher term {term}")
-    for member, why in dict.fromkeys((role.member, role.why) for role in [*stepped_down, *since_settled]):
+    for member, why in dict.fromkeys((role.member, role.why) for role in [stepped_down, *since_settled] if role):
         if not re.fullmatch(ROUTINE, why):
             by_member[member].append(why)
     return "; ".join(f"member {member}: {', '.join(whys)}" for member, whys in by_member.items()) or None
 
 
 def _deposing_term(
-    roles: Sequence[Any], restarts: Sequence[Any], before: _LeaderChange, change: _LeaderChange
+    roles: _EventsByMember, restarts: _EventsByMember, before: _LeaderChange, change: _LeaderChange
 ) -> int | None:
     """Returns the higher term that made the former leader step down, unless it was replaced or restarted by then."""
-    restarted = [each.t_event for each in restarts if each.member == before.leader and each.t_event > before.t_leader]
-    until = min([change.t_leader, *restarted])
-    for role in roles:
-        if role.member == before.leader and before.t_leader < role.t_event < until:
-            return int(found[1]) if (found := re.fullmatch(r"term (\d{1,19})", role.why)) else None
-    return None
+    role, restart = (each.first_after(before.leader, before.t_leader) for each in (roles, restarts))
+    if role is None or role.t_event >= min(change.t_leader, restart.t_event if restart else NEVER):
+        return None
+    return int(found[1]) if (found := re.fullmatch(r"term (\d{1,19})", role.why)) else None
 
 
 class _Costs:
@@ -329,16 +397,16 @@ class _Costs:
             status: has_failed & rows_with(ops, "status", status) for status in ("unknown", "not_done")
         }
 
-    def of(self, is_under_way: Any) -> dict[str, Any]:
-        """Longest latency of the operations that were under way, and how many failed as unknown or not done."""
-        counts = {f"n_{status}": is_so[is_under_way].sum() for status, is_so in self._has_failed_as.items()}
-        return {"longest_ms": np.fmax.reduce(self._latencies_ms[is_under_way], initial=math.nan), **counts}
+    def of(self, rows: Any) -> dict[str, Any]:
+        """Longest latency of the operations at these positions, and how many failed as unknown or not done."""
+        counts = {f"n_{status}": np.count_nonzero(is_so[rows]) for status, is_so in self._has_failed_as.items()}
+        return {"longest_ms": np.fmax.reduce(self._latencies_ms[rows], initial=math.nan), **counts}
 
 
-def _first_ms(times: Any, start: int, until: int, bound_ns: int) -> float:
-    """Returns ms from `start` to the first of the times; NaN if that may be before `start` or after `until`."""
-    later = times[times >= start - bound_ns]
-    first = int(later.min()) if len(later) else until + 1
+def _first_ms(times: Sequence[int], start: int, until: int, bound_ns: int) -> float:
+    """Returns ms from `start` to the first of the sorted times; NaN if that may be before `start` or after `until`."""
+    position = bisect_left(times, start - bound_ns)
+    first = times[position] if position < len(times) else until + 1
     return (first - start) / 1e6 if start + bound_ns <= first <= until - bound_ns else math.nan
 
 
@@ -364,11 +432,12 @@ def _leader_changes(ops: pd.DataFrame, events: pd.DataFrame) -> list[_LeaderChan
             raise RunError("an event of kind leader needs its member, and `term` in its details; record both")
         first_by_term.setdefault(term, (member, at_ns))
     invoked, returned, terms = _answers(ops, "t_invoke", "t_return", "term")
-    changes = []
-    for term, (member, t_leader) in sorted(first_by_term.items()):
-        # An answer without a term (-1) counts as the new leader's if the operation began after the election.
-        is_by_new_leader = (terms >= term) | ((terms < 0) & (invoked >= t_leader))
-        answered = int(returned[is_by_new_leader].min(initial=INT64_MAX))
-        begin = min(t_leader, answered)
-        changes.append(_LeaderChange(term=term, leader=member, t_leader=t_leader, t_begin=begin, t_answered=answered))
-    return changes
+    elections = [(term, member, at_ns) for term, (member, at_ns) in sorted(first_by_term.items())]
+    new_terms, _, elected = np.array(elections, "int64").reshape(-1, 3).T
+    by_term = least_from(terms, returned, new_terms, INT64_MAX)
+    # An answer without a term (-1) counts as the new leader's if the operation began after the election.
+    by_time = least_from(invoked[terms < 0], returned[terms < 0], elected, INT64_MAX)
+    return [
+        _LeaderChange(term=term, leader=member, t_leader=at_ns, t_begin=min(at_ns, answered), t_answered=answered)
+        for (term, member, at_ns), answered in zip(elections, np.minimum(by_term, by_time).tolist(), strict=True)
+    ]

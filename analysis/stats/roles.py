@@ -8,8 +8,10 @@ come from the injected faults. After a death that was not injected, the member i
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -43,13 +45,15 @@ def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
     kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
     changes = [*_changes(run, member, kills), (t_end, "", None)]
     spans = [Span(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
+    spans = [span for span in spans if span.begin < span.end]
     pauses = faults[faults["kind"] == "pause"]
-    # Cut each pause out of the spans, and put a span "paused" in its place.
+    # Cut each pause out of the spans that it meets, and put a span "paused" in its place.
     for begin, end in zip(pauses["t_start"], pauses["t_end"].fillna(t_end), strict=True):
-        before = [span._replace(end=min(span.end, begin)) for span in spans]
-        after = [span._replace(begin=max(span.begin, end)) for span in spans]
-        spans = [span for span in (*before, Span(begin, end, "paused"), *after) if span.begin < span.end]
-    return [span for span in spans if span.begin < span.end]
+        met = slice(bisect_right(spans, begin, key=attrgetter("end")), bisect_left(spans, end, key=attrgetter("begin")))
+        before = [span._replace(end=begin) for span in spans[met][:1]]
+        after = [span._replace(begin=end) for span in spans[met][-1:]]
+        spans[met] = [span for span in (*before, Span(begin, end, "paused"), *after) if span.begin < span.end]
+    return spans
 
 
 def leaderless_spans(run: Run) -> tuple[Any, Any]:

@@ -227,7 +227,8 @@ class TestTheFigure:
     def test_overlapping_faults_are_shaded_once(self) -> None:
         faults = [*(fault(1 + number / 10, 5, "delay") for number in range(20)), fault(4, 6, "isolate")]
         axes = analysis.plot_latency(run_of([op(1, 5)], faults=faults))
-        assert [(shade.get_x(), shade.get_width()) for shade in axes.patches] == [(1, 3), (4, 2)]
+        (shades,) = [each for each in axes.collections if isinstance(each, PolyCollection)]
+        assert [tuple(shade.get_extents().intervalx) for shade in shades.get_paths()] == [(1, 4), (4, 6)]
 
 
 def band_of(axes: Any, number: int = 0) -> dict[float, tuple[float, float]]:
