@@ -56,7 +56,15 @@ from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
 from tests.benchmarks.installs import INSTALLS, install_and_restart
-from tests.benchmarks.large_runs import OPERATIONS, TEN_MILLION, run_analysis, run_checks, run_once, target_rows
+from tests.benchmarks.large_runs import (
+    OPERATIONS,
+    TEN_MILLION,
+    run_analysis,
+    run_checks,
+    run_faults,
+    run_once,
+    target_rows,
+)
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.micro import run_micro
 from tests.benchmarks.network_trials import TRIALS
@@ -165,16 +173,25 @@ def busy(base: str | None, rounds: int, only_start: bool) -> None:
     help="Of the large run of puts and gets. The other runs of --checks have a third as many.",
 )
 @click.option("--checks", is_flag=True, help="Instead, check and report large runs; about 5 minutes with a base.")
+@click.option("--faults", is_flag=True, help="Instead, analyse runs with many faults; about 5 minutes with a base.")
 @click.option("--ten-million", is_flag=True, help="Instead, load and check ten million operations once.")
-def analysis(base: str | None, turns: int, operations: int, checks: bool, ten_million: bool) -> None:
+def analysis(base: str | None, turns: int, operations: int, checks: bool, faults: bool, ten_million: bool) -> None:
     """CPU time and memory of loading, summarising and reporting runs; about 2 minutes with a base."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs are removed
     if ten_million:
         click.echo(_text(run_once(REPOSITORY, TEN_MILLION, _say)))
         return
+    are_equal: dict[str, bool] = {}
     with compared_trees(base) as trees:
-        figures = (run_checks if checks else run_analysis)(trees, operations, turns, _say)
+        if faults:
+            figures, are_equal = run_faults(trees, turns, _say)
+        else:
+            figures = (run_checks if checks else run_analysis)(trees, operations, turns, _say)
     click.echo(_text(list(target_rows(figures, reached))))
+    if different := [table for table, is_equal in are_equal.items() if not is_equal]:
+        raise click.ClickException(f"These tables differ from the base's: {'; '.join(different)}.")
+    if base is not None and faults:
+        click.echo(f"All {len(are_equal)} tables equal the base's.")
     others = "the other runs have" if checks else "a third is"
     click.echo(f"\nCPU time. {operations:,} puts and gets; {others} {operations // 3:,} operations.")
 

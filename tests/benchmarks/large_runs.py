@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import json
+import math
 import os
 import resource
 import shutil
@@ -26,6 +27,9 @@ from pathlib import Path
 from random import Random
 from statistics import median
 from typing import Any, Final
+from unittest.mock import patch
+
+import numpy as np
 
 import raft_actors
 from raft_actors import analysis
@@ -74,6 +78,20 @@ TARGETS: Final = {
     (LONE_PUTS, "bytes for each put"): (2, 2),
 }
 """The same against commit 5db730929, the last one whose loader did not use Arrow. The last is against release 2.4."""
+
+LONG_CHAOS: Final = "1,200 faults, 80,000 operations"
+BUSY_CHAOS: Final = "240 faults, a million operations"
+CHAOS_COMMAND: Final = "bench --simulate --chaos 4545 --rate 17.6"
+"""Records `LONG_CHAOS`. `BUSY_CHAOS` is that run's beginning, with each operation many times."""
+FAULT_TABLES: Final = ("unavailability", "leader_gaps", "phases")
+FAULT_TARGETS: Final = {
+    (LONG_CHAOS, "report, s"): (2.1, 2.8),
+    (LONG_CHAOS, "unavailability, ms"): (2.5, 3.5),
+    (LONG_CHAOS, "leader_gaps, ms"): (3.2, 4.4),
+    (LONG_CHAOS, "phases, ms"): (20, 30),
+    (BUSY_CHAOS, "those three tables, ms"): (4, 5.6),
+}
+"""The same against release 2.5.0."""
 
 
 def run_analysis(
@@ -124,6 +142,25 @@ def run_checks(
     return {target: figures[target] for target in CHECK_TARGETS}
 
 
+def run_faults(
+    trees: Mapping[str, Path], turns: int, say: Callable[[str], None]
+) -> tuple[dict[tuple[str, str], dict[str, list[float]]], dict[str, bool]]:
+    """Returns the values of `FAULT_TARGETS` by tree, one for each turn, and for each table whether the trees agree."""
+    figures: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        say(f"recording raft-kv {CHAOS_COMMAND}")
+        _in_tree(next(iter(trees.values())), "chaos", folder)
+        (path,) = Path(folder).iterdir()
+        for turn, kind, name in product(range(turns), (LONG_CHAOS, BUSY_CHAOS), trees):
+            say(f"turn {turn + 1} of {turns}: {name}, {kind}")
+            for figure, value in _in_tree(trees[name], "faults", path, kind).items():
+                figures[kind, figure][name].append(value)
+        say("comparing the tables")
+        hashes = [_in_tree(tree, "hashes", path) for tree in trees.values()]
+    are_equal = {table: hashes[0][table] == hashes[-1][table] for table in hashes[0]}
+    return {target: figures[target] for target in FAULT_TARGETS}, are_equal
+
+
 def target_rows(
     figures: Mapping[tuple[str, str], Mapping[str, list[float]]], reached: Callable[[float, float, float], str]
 ) -> Iterator[dict[str, str]]:
@@ -132,7 +169,7 @@ def target_rows(
         row = {"run": kind, "figure": figure} | {name: f"{median(values):.2f}" for name, values in by_tree.items()}
         if len(by_tree) == 2:
             times = median(theirs / ours for theirs, ours in zip(*by_tree.values(), strict=True))
-            must, aim = (TARGETS | CHECK_TARGETS)[kind, figure]
+            must, aim = (TARGETS | CHECK_TARGETS | FAULT_TARGETS)[kind, figure]
             row |= {"times better": f"{times:.2f}", "must": f"{must:g}", "aim": f"{aim:g}"}
             row["reached"] = reached(times, must, aim)
         yield row
@@ -265,6 +302,65 @@ def measure_size(path: Path, count: int = 3_000) -> dict[str, float]:
     return {"bytes": sum(file.stat().st_size for file in path.rglob("*.parquet")) / count}
 
 
+def record_chaos(folder: Path) -> None:
+    from raft_actors.kv.cli.main import cli
+
+    with patch("raft_actors.kv.cli.bench.SECONDS_MAX", math.inf):  # an hour has only 960 faults
+        cli.main([*CHAOS_COMMAND.split(), f"--record-dir={folder}"], standalone_mode=False)
+
+
+def measure_faults(path: Path, kind: str) -> dict[str, float]:
+    """Each table takes the median of three calls, because the first call also imports."""
+    run = analysis.load_run(path) if kind == LONG_CHAOS else _busy(analysis.load_run(path))
+    tables_ms = {
+        f"{name}, ms": 1000 * median(_cpu_s(partial(getattr(analysis, name), run)) for _ in range(3))
+        for name in FAULT_TABLES
+    }
+    if kind == BUSY_CHAOS:
+        return {"those three tables, ms": sum(tables_ms.values())}
+    report = partial(analysis.write_report, run, analysis.check_run(run), path / "report.html")
+    return tables_ms | {"report, s": _cpu_s(report)}
+
+
+def _busy(run: analysis.Run, faults: int = 240, operations: int = 1_000_000) -> analysis.Run:
+    """Returns the run until it has had so many faults. Its operations are repeated, a microsecond apart."""
+    end_ns = int(run.faults["t_start"][faults])
+    early = run.ops[run.ops["t_invoke"] < end_ns]
+    repeats, rows = np.divmod(np.arange(operations), len(early))
+    ops = early.take(rows)
+    ops = ops.assign(**{name: ops[name] + 1000 * repeats for name in ("t_intended", "t_invoke", "t_return")})
+    ops, events = ops.sort_values("t_invoke", ignore_index=True), run.events[run.events["t_event"] < end_ns]
+    return replace(run, ops=ops, events=events, faults=run.faults[:faults], meta=run.meta | {"t_end": end_ns})
+
+
+def hash_tables(path: Path) -> dict[str, str]:
+    """Returns a hash of the cells and dtypes of each table that depends on the faults, also for awkward runs."""
+    run = analysis.load_run(path)
+    is_lost = run.ops.index % 5_000 == 100
+    unreturned = run.ops.assign(
+        status=run.ops["status"].mask(is_lost, "unknown"),
+        **{name: run.ops[name].mask(is_lost) for name in ("t_return", "latency_ms", "term", "server")},
+    )
+    runs = {
+        "as recorded": run,
+        "a million operations": _busy(run),
+        "shuffled rows": replace(
+            run, **{name: getattr(run, name).sample(frac=1, random_state=0) for name in ("ops", "events", "faults")}
+        ),
+        "clocks that differ": replace(
+            run, meta=run.meta | {"clock_bounds_ns": {"ops": 3_000_000, "events": 2_000_000, "faults": 1_000_000}}
+        ),
+        "calls that never returned": replace(run, ops=unreturned),
+    }
+    tables = {name: getattr(analysis, name) for name in FAULT_TABLES}
+    tables |= {f"summary by {by}": partial(analysis.summary, by=by) for by in ("fault", "phase")}
+    hashes = {}
+    for (variant, each), (name, table_of) in product(runs.items(), tables.items()):
+        table = table_of(replace(each, ops=each.ops.drop(columns="fault")))  # so that `summary` finds the faults anew
+        hashes[f"{name}, {variant}"] = blake2b(f"{table.to_csv()}{table.dtypes}".encode()).hexdigest()
+    return hashes
+
+
 def _summary_ms(run: analysis.Run, repeats: int) -> float:
     return 1000 * median(_cpu_s(partial(analysis.summary, run, by="fault")) for _ in range(repeats))
 
@@ -293,5 +389,8 @@ if __name__ == "__main__":
         "load": measure_load,
         "small": measure_small,
         "size": measure_size,
+        "chaos": record_chaos,
+        "faults": lambda path: measure_faults(path, rest[0]),
+        "hashes": hash_tables,
     }
     print(json.dumps(tasks[task](Path(run_path)) or {}))
