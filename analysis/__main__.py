@@ -164,9 +164,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
     if output != "table":
         click.echo(_dump(output, {"breakdown": _plain_rows(table), "slowest": _plain_rows(slowest)}))
         return
-    click.echo(
-        "What the median (p45 to p55) and the tail (the slowest 1 %) are made of; parts below 1 % are left out\n"
-    )
+    click.echo("What the median (near p50) and the tail (the slowest 1 %) are made of; parts below 1 % are left out\n")
     echo(*parts.breakdown_lines(table))
     click.echo(f"\nThe slowest operations\n\n{_text(slowest.drop(columns='why'), 'none')}\n")
     echo(*parts.meanings(slowest["cause"]))

@@ -6,21 +6,22 @@ Each answer is a headline and the facts behind it. A good headline about losses 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final, Literal, NamedTuple
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Literal, NamedTuple
 
 import pandas as pd
 
 from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_back
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
-from raft_actors.analysis.frames import events_of, is_of_actors
+from raft_actors.analysis.frames import detail, events_of, is_of_actors, rows_with
 from raft_actors.analysis.run import Run, processes_of, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
 from raft_actors.analysis.stats.disturbances import DISTURBED, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
-from raft_actors.analysis.stats.gaps import gaps_of_run
+from raft_actors.analysis.stats.gaps import Outage, gaps_of_run
 from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
 from raft_actors.analysis.stats.parts import CAUSES, explain, has_parts
 from raft_actors.analysis.stats.replication import snapshots
@@ -51,6 +52,7 @@ AT_ONCE_S: Final = 0.1
 """A gap that begins less than this many seconds after a fault is reported at the fault's time."""
 STEPS_OF_WAITS: Final = ("enter", "claim", "await_room", "take", "commit")
 """The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction."""
+OTHER_KIND: Final = {"Reads": "writes", "Writes": "reads"}
 HISTORY: Final = {
     Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
     Judgement.ILLEGAL: "The history is not linearizable: no order of the operations explains all results.",
@@ -63,6 +65,27 @@ class Finding(NamedTuple):
 
     tone: Literal["good", "bad", "open", "plain"]
     text: str
+
+
+def caller_name(run: Run) -> str:
+    """Says who has made the run's operations. No program of the user's runs in `raft-kv bench` or `raft-kv demo`."""
+    return "the experiment" if rows_with(run.ops, "client", SETUP_CLIENT).any() else "your program"
+
+
+def outcome_of_chaos(run: Run, verdict: RunVerdict) -> list[Finding]:
+    """Returns how many random faults the store has met, and whether it has stayed correct."""
+    effective = int(detail(run.faults, "took_effect").eq(True).sum())
+    text = (
+        f"The experiment injected {counted(len(run.faults), 'random fault')}, while one client wrote and another read."
+    )
+    if not effective:
+        text += " No fault took effect, so the run proves nothing."
+    elif effective < len(run.faults):
+        text += f" {effective:,} of the faults took effect."
+    faults, history = Finding("plain" if effective else "open", text), HISTORY[verdict.judgement]
+    if verdict.judgement is Judgement.ILLEGAL:
+        return [faults, Finding("bad", history)]
+    return [faults, Finding("good" if verdict.judgement is Judgement.OK and effective else "open", history)]
 
 
 def stopped_members(run: Run) -> list[Finding]:
@@ -105,7 +128,7 @@ def was_anything_lost(run: Run, verdict: RunVerdict) -> list[Finding]:
     for rows, what in (
         (loaded, "restarts and activations found the last recorded commit"),
         (commits, "recorded commits of durable actors were seen again"),
-        (last_writes, "keys of your program were seen after their last write"),
+        (last_writes, f"keys of {caller_name(run)} were seen after their last write"),
     ):
         if len(rows):
             others = (
@@ -130,7 +153,7 @@ def _failures(run: Run) -> Iterator[Finding]:
     if count := run.calls["outcome"].isin(["failed", "interrupted"]).sum():
         yield Finding("open", f"{counted(count, 'call')} of durable actors failed or got kv.Interrupted.")
     if count := (run.ops["status"][~is_of_actors(run)] == "unknown").sum():
-        yield Finding("open", f"{counted(count, 'operation')} of your program ended with an unknown outcome.")
+        yield Finding("open", f"{counted(count, 'operation')} of {caller_name(run)} ended with an unknown outcome.")
 
 
 def was_anything_slow(run: Run) -> list[Finding]:
@@ -158,8 +181,36 @@ def was_anything_slow(run: Run) -> list[Finding]:
 
 
 def _outages(run: Run) -> Iterator[Finding]:
-    if not _lacks_operations(run) and (outages := gaps_of_run(run).outages):
-        yield Finding("open", f"The store had {describe_outages(outages, run)}.")
+    """Yields a sentence for the outages of the whole store, one for those of reads, and one for those of writes."""
+    if _lacks_operations(run):
+        return
+    gaps, by_subject = gaps_of_run(run), defaultdict[str, dict[Outage, float]](dict)
+    for outage in sorted(gaps.outages, key=lambda outage: -outage.ms):
+        subject, other_ms = _who_waited(gaps.longest(outage.begin + 1, outage.end))
+        by_subject[subject][outage] = other_ms
+    longest = longest_gap(run)
+    for subject, others_ms in by_subject.items():
+        if [each.begin for each in others_ms] == [longest["t_gap_start"]] and longest["gap_ms"] >= SLOW_MS:
+            continue  # the sentence on the longest gap says the same, and is a warning too
+        meanwhile = _meanwhile(subject, max(others_ms.values()))
+        yield Finding("open", f"{subject} had {describe_outages(list(others_ms), run)}.{meanwhile}")
+
+
+def _who_waited(gap: Mapping[str, Any]) -> tuple[str, float]:
+    """Returns "Reads" or "Writes" with the other kind's gap in ms, if that was under half as long; else "The store".
+
+    No client is named, because a gap of one client's reads may well be an election.
+    """
+    for subject, other_ms in (("Reads", gap["write_gap_ms"]), ("Writes", gap["read_gap_ms"])):
+        if other_ms < gap["gap_ms"] / 2:
+            return subject, other_ms
+    return "The store", gap["gap_ms"]
+
+
+def _meanwhile(subject: str, other_ms: float) -> str:
+    if subject not in OTHER_KIND:
+        return ""
+    return f" Meanwhile, the longest gap for {OTHER_KIND[subject]} was {duration(other_ms)}."
 
 
 def _disturbances(run: Run) -> Iterator[Finding]:
@@ -177,7 +228,7 @@ def _disturbances(run: Run) -> Iterator[Finding]:
 def _unanswered(run: Run) -> Iterator[Finding]:
     of_actors, of_setup, has_failed = is_of_actors(run), run.ops["client"] == SETUP_CLIENT, is_failure(run.ops)
     for is_own, whose in (
-        (~of_actors & ~of_setup, "of your program"),
+        (~of_actors & ~of_setup, f"of {caller_name(run)}"),
         (of_actors, "of durable actors"),
         (of_setup, "that prepare the experiment or read the keys back"),
     ):
@@ -229,7 +280,7 @@ def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
     ops = program_ops(run)
     if ops["latency_ms"].count():
         row = ops.iloc[ops["latency_ms"].argmax()]
-        text = f"The slowest operation of your program took {duration(row['latency_ms'])}"
+        text = f"The slowest operation of {caller_name(run)} took {duration(row['latency_ms'])}"
         text += f": {row['op']}, at {row['t_invoke'] / 1e9:,.1f} s."
         if has_parts(run):
             text += f" The cause: {CAUSES[explain(run)['cause'][ops.index[int(ops['latency_ms'].argmax())]]]}."
@@ -242,12 +293,16 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
     if not (gap_ms := longest["gap_ms"]) > 0:
         return
     text = f"The store's longest gap in its answers was {duration(gap_ms)}"
+    subject, other_ms = _who_waited(longest)
+    if subject in OTHER_KIND:
+        text = f"{subject} had the longest gap, of {duration(gap_ms)}"
+    meanwhile = _meanwhile(subject, other_ms)
     began_s = longest["t_gap_start"] / 1e9
     faults = faults_with_gap(run, longest["t_gap_start"])
     if warnings_of_gaps(run, pd.DataFrame([longest]))["warning"].notna().any():
         text += " (disturbed by a stall)"
     if faults.empty:
-        yield gap_ms, f"{text}, until {began_s + gap_ms / 1000:,.1f} s."
+        yield gap_ms, f"{text}, until {began_s + gap_ms / 1000:,.1f} s.{meanwhile}"
         return
     names = [f"“{name}”" for name in map(fault_name, faults["kind"], faults["target"], faults["params"])]
     if len(names) > FAULTS_NAMED_MAX:
@@ -255,9 +310,9 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
     others = f" It also overlaps {' and '.join(names[1:])}." if names[1:] else ""
     fault_s = faults["t_start"].iloc[0] / 1e9
     if began_s - fault_s < AT_ONCE_S:
-        yield gap_ms, f"{text}, after {names[0]} at {fault_s:,.1f} s.{others}"
+        yield gap_ms, f"{text}, after {names[0]} at {fault_s:,.1f} s.{others}{meanwhile}"
     else:
-        yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after {names[0]}.{others}"
+        yield gap_ms, f"{text}, at {began_s:,.1f} s: {began_s - fault_s:,.1f} s after {names[0]}.{others}{meanwhile}"
 
 
 def _snapshots(run: Run) -> Iterator[Finding]:

@@ -40,8 +40,9 @@ NAME_CHARACTERS: Final = 28
 def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
     """Plots what the median and the tail of the latency are made of, in the parts of `explain`.
 
-    The *median* is the mean of the operations from p45 to p55, and the *tail* is the mean of the slowest 1 %. A failure
-    counts with its own latency. Of more than eight groups, the plot shows those with the slowest tails.
+    The *median* is the mean of the operations from p45 to p55 that are within 10 % of the p50. The *tail* is the mean
+    of the slowest 1 %. A failure counts with its own latency, but for the median it ranks as slower than every answer.
+    Of more than eight groups, the plot shows those with the slowest tails.
 
     A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause.
 

@@ -14,7 +14,14 @@ from typing import Any, Final, Literal
 
 import pandas as pd
 
-from raft_actors.analysis.answers import Finding, stopped_members, was_anything_lost, was_anything_slow
+from raft_actors.analysis.answers import (
+    Finding,
+    caller_name,
+    outcome_of_chaos,
+    stopped_members,
+    was_anything_lost,
+    was_anything_slow,
+)
 from raft_actors.analysis.arguments import require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.search import Judgement, Verdict
@@ -133,22 +140,33 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     if not isinstance(verdict, RunVerdict):
         raise WrongArgumentType("pass the run's verdict, as `analysis.check_run(run)` returns it")
     lost, experiment = was_anything_lost(run, verdict), list(_experiment(run))
+    timeline = picture("", overview(run), alt="What happened")
     # A program of durable actors has not made the store's operations itself, so its calls come first.
     breakdown, slowest = _causes(run)
     causes = [slowest] if experiment else [breakdown, slowest]
     actors = [*_durable_actors(run), *_collections(run)]
     parts = [
-        *map(command, detail(run.events[run.events["kind"] == COMMAND], "line").dropna().astype(str)),
+        *map(command, _commands(run)),
         *map(headline, stopped_members(run)),
+        *([*map(headline, outcome_of_chaos(run, verdict)), timeline] if _is_chaos(run) else []),
         *([headline(lost[0]), experiment[0], breakdown, *experiment[1:]] if experiment else []),
         answers({"Was anything lost?": lost, "Was anything slow?": was_anything_slow(run)}),
         *_violations(verdict),
         *([*actors, *causes] if is_of_actors(run).all() else [*causes, *actors]),
-        *_store(run),
+        *_store(run, "" if _is_chaos(run) else timeline),
         "<h2>Conditions</h2>",
         table("", pd.DataFrame(sorted(_flattened(_readable(run.meta))), columns=["what", "value"])),
     ]
     write_page(path, str(run.meta.get("name", run.path.name)), _contents(run), parts)
+
+
+def _commands(run: Run) -> list[str]:
+    return list(detail(run.events[run.events["kind"] == COMMAND], "line").dropna().astype(str))
+
+
+def _is_chaos(run: Run) -> bool:
+    """Whether the faults were random. Their strengths then differ by chance, so they are no sweep."""
+    return any("--chaos" in line.split() for line in _commands(run))
 
 
 def _contents(run: Run) -> str:
@@ -159,7 +177,7 @@ def _contents(run: Run) -> str:
     callees = [counted(actors, "durable actor")] if actors else []
     callees += [counted(entities, "entity", "entities")] if entities else []
     done = [f"{counted((~is_activation).sum(), 'call')} of {' and '.join(callees)}"] if callees else []
-    done += [f"{counted(own_count, 'operation')} of your program"] if own_count or not done else []
+    done += [f"{counted(own_count, 'operation')} of {caller_name(run)}"] if own_count or not done else []
     if setup_count := (run.ops["client"] == SETUP_CLIENT).sum():
         done.append(f"{setup_count:,} that prepare the experiment or read the keys back")
     members = f", on a store of {counted(size, 'member')}" if (size := run.meta.get("cluster_size")) else ""
@@ -169,6 +187,8 @@ def _contents(run: Run) -> str:
 
 def _experiment(run: Run) -> Iterator[str]:
     """Renders the result of a sweep, or of one kind of fault that was repeated; nothing for any other run."""
+    if _is_chaos(run):
+        return
     if swept_parameter(run):
         yield picture("", plot_sweep(run, ax=axes_for(None, run, height=SWEEP_INCHES)).figure, alt="The sweep")
         yield _by_fault(run, "")
@@ -219,20 +239,20 @@ def _durable_actors(run: Run) -> Iterator[str]:
             yield f"<details><summary>The numbers</summary>{table('', rows, note)}</details>"
 
 
-def _store(run: Run) -> Iterator[str]:
+def _store(run: Run, timeline: str) -> Iterator[str]:
     """Renders the operations and the members. The only member of a store has no elections worth showing, and no lag."""
     of_actors, faults = is_of_actors(run), _with_fault_names(run, unavailability(run))
-    is_sweep = swept_parameter(run) is not None
+    is_sweep = not _is_chaos(run) and swept_parameter(run) is not None
     yield "<h2>The store</h2>"
     if of_actors.any():
         yield "<p>The figures include the operations with which durable actors load and save their state.</p>"
-    yield picture("", overview(run), alt="What happened")
+    yield timeline
     if not is_sweep and fault_sets(run).by_name.keys() - {NO_FAULT}:
         yield _by_fault(run, "Operations by the faults in force")
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Stalls", stalls(run), STALLS_NOTE)
     yield table("Snapshots", snapshots(run), SNAPSHOTS_NOTE)
-    yield table("Operations of your program", summary(program_ops(run)), OPERATIONS_NOTE)
+    yield table(f"Operations of {caller_name(run)}", summary(program_ops(run)), OPERATIONS_NOTE)
     setup_ops = run.ops[run.ops["client"] == SETUP_CLIENT]
     yield table("Operations that prepare the experiment or read the keys back", summary(setup_ops))
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])

@@ -306,15 +306,18 @@ def describe_outages(outages: Sequence[Outage], run: Run | None) -> str:
     text = f"{which} of {duration(longest.ms)} at {longest.begin / 1e9:,.1f} s"
     if run is None or (faults := faults_with_gap(run, longest.begin)).empty:
         return text
-    # A fault that has been in force all along shares the gap, so name the one that began or ended closest to it.
-    distances_ns = np.minimum(abs(faults["t_start"] - longest.begin), abs(fault_ends(faults) - longest.begin))
-    return f"{text}, after “{fault_name(*faults.iloc[distances_ns.argmin()][['kind', 'target', 'params']])}”"
+    return f"{text}, after “{fault_name(*faults.iloc[0][['kind', 'target', 'params']])}”"
 
 
 def faults_with_gap(run: Run, t_gap_start: int) -> pd.DataFrame:
-    """Returns the rows of `run.faults` whose longest gap began at this time."""
+    """Returns the rows of `run.faults` whose longest gap began at this time.
+
+    A fault that has been in force all along shares the gap, so the one that began or ended closest to it comes first.
+    """
     costs = unavailability(run)
-    return run.faults[run.faults["fault_id"].isin(costs.loc[costs["t_gap_start"].isin([t_gap_start]), "fault_id"])]
+    faults = run.faults[run.faults["fault_id"].isin(costs.loc[costs["t_gap_start"].isin([t_gap_start]), "fault_id"])]
+    distances_ns = np.minimum(abs(faults["t_start"] - t_gap_start), abs(fault_ends(faults) - t_gap_start))
+    return faults.take(np.argsort(np.asarray(distances_ns), kind="stable"))
 
 
 def _has_operations(run: Run, at_ns: int) -> bool:

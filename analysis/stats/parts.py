@@ -24,7 +24,9 @@ import pandas as pd
 from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.frames import detail, events_of
 from raft_actors.analysis.run import Run, cached
+from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import measured_ops
+from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.analysis.wording import counted, duration
@@ -51,6 +53,8 @@ CAUSES: Final = {
 COLUMNS: Final = {cause: f"{cause.replace(' ', '_')}_ms" for cause in CAUSES}
 BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
 """The quantiles between which `breakdown` averages the operations."""
+MEDIAN_TOLERANCE: Final = 0.1
+"""The median's band has only the operations whose latency differs from the p50 by at most this share."""
 SLOWEST_COUNT: Final = 10
 BATCHES_AHEAD_MAX: Final = 64
 """How many of the batches ahead of an operation may share the blame for its time in the queue."""
@@ -359,11 +363,10 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
     groups = ops.groupby(by, observed=True, dropna=False)
     names = [", ".join(map(str, key)) for key in groups.size().index.to_frame().itertuples(index=False)]
     numbers = groups.ngroup()
-    latencies = parts.loc[ops.index, "latency_ms"].groupby(numbers)
-    ranks, sizes = latencies.rank(method="first"), latencies.transform("size")
+    latencies_ms, has_failed = parts.loc[ops.index, "latency_ms"], is_failure(run.ops).loc[ops.index]
     tables = []
-    for band, (low, high) in BANDS.items():
-        chosen = numbers[(ranks > low * sizes) & (ranks - 1 < high * sizes)]
+    for band in BANDS:
+        chosen = numbers[_is_in_band(band, latencies_ms, has_failed, numbers)]
         rows = parts.loc[chosen.index].assign(number=chosen)
         time_by_cause = rows.groupby(["number", "cause"], observed=True)["latency_ms"].sum().sort_values()
         causes = time_by_cause.reset_index().groupby("number")["cause"].last()
@@ -373,6 +376,23 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
         tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
     return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values()]]
+
+
+def _is_in_band(
+    band: str, latencies_ms: pd.Series[float], has_failed: pd.Series[bool], groups: pd.Series[int]
+) -> pd.Series[bool]:
+    """Marks the operations of each group that `breakdown` averages."""
+    low, high = BANDS[band]
+    # The median must agree with the p50 of the report's tables, where a failure ranks as slower than every answer.
+    order = latencies_ms + has_failed * (latencies_ms.max() + 1) if band == "median" else latencies_ms
+    ranks, sizes = order.groupby(groups).rank(method="first") - 1, order.groupby(groups).transform("size")
+    is_between = (ranks + 1 > low * sizes) & (ranks < high * sizes)
+    if band != "median":
+        return is_between
+    # If half of a group takes 5 ms and the other half a second, the mean from p45 to p55 would describe no operation.
+    p50_ms = latencies_ms.where(ranks == rank(sizes, 0.5)).groupby(groups).transform("max")
+    is_near: pd.Series[bool] = (latencies_ms - p50_ms).abs() <= MEDIAN_TOLERANCE * p50_ms.abs()
+    return is_between & is_near
 
 
 def largest_parts(table: pd.DataFrame) -> pd.Series[Any]:

@@ -52,7 +52,7 @@ def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: P
     assert (run.rpcs["outcome"] == "dropped").sum() == analysis.detail(run.faults, "touched").sum()
     assert "drop request=1 reply=1" in report
     assert run.ops.loc[(run.ops["op"] == "get") & (run.ops["status"] == "ok"), "found"].all()
-    assert "1,000 of 1,000 keys of your program were seen after their last write" in report
+    assert "1,000 of 1,000 keys of the experiment were seen after their last write" in report
     assert analysis.summary(run, "fault")["count"].tolist() == [50, 50]
     # On Ray, the clients of one process share their timeouts unless their labels differ.
     assert run.ops.dropna(subset="fault")["client"].tolist() == ["step-1"] * 50 + ["step-2"] * 50

@@ -164,6 +164,32 @@ def test_what_an_actor_sends_to_the_store_is_not_the_programs_load() -> None:
     assert conditions(run_of(of_actor[:3])) == "made"
 
 
+@pytest.mark.parametrize(
+    ("waits_s", "expected"),
+    [
+        (
+            {"get": 1.8, "put": 0.006},
+            ["Reads had the longest gap, of 1.8 s, until 3.8 s. Meanwhile, the longest gap for writes was 6 ms."],
+        ),
+        (
+            {"get": 0.2, "put": 0.5},
+            [
+                "Writes had an outage of 500 ms at 2.0 s. Meanwhile, the longest gap for reads was 200 ms.",
+                "Writes had the longest gap, of 500 ms, until 2.5 s. Meanwhile, the longest gap for reads was 200 ms.",
+            ],
+        ),
+        ({"get": 1.8, "put": 0.9}, ["The store's longest gap in its answers was 1.8 s, until 3.8 s."]),
+        ({"get": 1.8}, ["The store's longest gap in its answers was 1.8 s, until 3.8 s."]),
+    ],
+    ids=["a reader is cut off", "writes wait", "both wait", "nobody writes"],
+)
+def test_a_gap_is_the_stores_unless_the_other_kind_was_answered(waits_s: dict[str, float], expected: list[str]) -> None:
+    ops = [op(at_s, name, 0.001) for at_s in (1, 5) for name in waits_s]
+    ops += [op(2, name, took_s) for name, took_s in waits_s.items()]
+    said = [each.text.removeprefix("Yes. ") for each in was_anything_slow(run_of(ops))]
+    assert [text for text in said if "gap" in text or "outage" in text] == expected
+
+
 def host_event(at_s: float, kind: str, sender: str, host: int = 0, generation: str = "g") -> dict[str, Any]:
     details = {"key": ".entities/chat", "class_name": "Session", "host": host, "generation": generation}
     if kind == "actor_last_seen":

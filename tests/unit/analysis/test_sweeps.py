@@ -303,6 +303,34 @@ class TestSeeds:
         assert (max(band_of(axes).items())[1], axes.get_ylim()[0] > 0.01) == ((0, 0.5), True)
 
 
+@pytest.mark.usefixtures("without_figures")
+@pytest.mark.parametrize(
+    ("took_effect", "said"),
+    [
+        ((True, True), 'read.</p>\n<p class="verdict good">The history is linearizable'),
+        ((True, False), "read. 1 of the faults took effect."),
+        ((False, False), 'so the run proves nothing.</p>\n<p class="verdict open">'),
+    ],
+    ids=["all took effect", "some", "none"],
+)
+def test_the_report_of_chaos_begins_with_its_faults_its_verdict_and_its_timeline(
+    took_effect: tuple[bool, bool], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft_actors.analysis.plots.report.picture", lambda *_, alt="": f"[{alt}]")
+    faults = one_a_second(Plan().drop(request=0.1), Plan().drop(request=0.2))
+    for row, is_so in zip(faults, took_effect, strict=True):
+        row["params"]["took_effect"] = is_so
+    ops = [row | {"op": "get", "key": "a", "found": False} for row in seconds_of(1, 2, 3)]
+    ops[0]["client"] = SETUP_CLIENT
+    run = run_of(ops, faults=faults, events=[event(0, 0, "command", line="raft-kv bench --chaos 3")])
+    analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text()
+    parts = ["injected 2 random faults", "is linearizable", "[What happened]", "Was anything lost?", "faults in force"]
+    assert sorted(parts, key=page.index) == parts
+    assert said in page
+    assert [page.count(each) for each in ("[What happened]", "[The sweep]", "your program")] == [1, 0, 0]
+
+
 class TestPyplot:
     def test_a_plot_without_axes_is_pyplots_current_figure(self, sweep: Run) -> None:
         plots = [getattr(analysis, name) for name in analysis.__all__ if name.startswith("plot_")]

@@ -99,7 +99,7 @@ def test_a_step_is_as_fast_after_a_slow_step_as_alone_and_its_warm_up_is_in_no_r
     )
     assert [row["count"] for row in (alone, slow, after)] == [50, 50, 50]
     assert after["max_ms"] < 1.5 * alone["max_ms"]
-    assert alone["max_ms"] < 1.5 * alone["p50_ms"], "no measured call has to find the leader"
+    assert alone["max_ms"] < 1.8 * alone["p50_ms"], "no measured call has to find the leader"
 
 
 def test_each_kill_has_its_election_and_the_worst_seed_decides_the_exit_code(

@@ -154,6 +154,20 @@ def test_an_operation_without_a_latency_has_no_parts() -> None:
     assert (parts["unexplained_ms"][0], parts.iloc[1].count()) == (5, 0)
 
 
+@pytest.mark.parametrize(
+    "ops",
+    [
+        [op(second, 5 if second < 50 else 1500) for second in range(100)],
+        [op(second, 1, "not_done") if second < 30 else op(second, 1.1**second) for second in range(100)],
+    ],
+    ids=["half wait for long", "quick failures"],
+)
+def test_the_median_of_the_breakdown_is_the_p50_of_the_table(ops: list[dict[str, Any]]) -> None:
+    run = run_of(ops, 100)
+    p50_ms = analysis.summary(run, "op", include_failed="as_slowest")["p50_ms"][0]
+    assert breakdown(run, "op")["latency_ms"][0] == pytest.approx(p50_ms, rel=0.1)
+
+
 def test_the_breakdown_averages_the_middle_tenth_and_the_slowest_hundredth() -> None:
     run = run_of([*(op(ms, ms) for ms in range(1, 202)), op(0, 7, name="get")])
     rows = breakdown(run, "op")[["group", "count", "latency_ms"]].to_numpy().tolist()

@@ -226,7 +226,7 @@ class TestReport:
         text = text_of_report(sim.run, tmp_path)
         assert f"The members took {how['taken']} snapshots, of up to 5" in text
         assert "The members installed 1 snapshot from another member" in text
-        assert "40 operations of your program, and 1 that prepare the experiment" in text
+        assert "40 operations of the experiment, and 1 that prepare the experiment" in text
         assert text.count("the way from the leader to a follower and back") == 1
         axes = analysis.plot_members(sim.run, ax=Figure(figsize=(14, 3)).subplots())
         assert sum(len(points_of(line)) for line in axes.get_lines()) == how.sum()
