@@ -192,7 +192,7 @@ def _outages(run: Run) -> Iterator[Finding]:
     for subject, others_ms in by_subject.items():
         if [each.begin for each in others_ms] == [longest["t_gap_start"]] and longest["gap_ms"] >= SLOW_MS:
             continue  # the sentence on the longest gap says the same, and is a warning too
-        meanwhile = _meanwhile(subject, max(others_ms.values()))
+        meanwhile = _meanwhile(subject, max(others_ms.values()), len(others_ms))
         yield Finding("open", f"{subject} had {describe_outages(list(others_ms), run)}.{meanwhile}")
 
 
@@ -207,10 +207,11 @@ def _who_waited(gap: Mapping[str, Any]) -> tuple[str, float]:
     return "The store", gap["gap_ms"]
 
 
-def _meanwhile(subject: str, other_ms: float) -> str:
+def _meanwhile(subject: str, other_ms: float, outage_count: int = 1) -> str:
     if subject not in OTHER_KIND:
         return ""
-    return f" Meanwhile, the longest gap for {OTHER_KIND[subject]} was {duration(other_ms)}."
+    when = "Meanwhile" if outage_count == 1 else "During those outages"
+    return f" {when}, the longest gap for {OTHER_KIND[subject]} was {duration(other_ms)}."
 
 
 def _disturbances(run: Run) -> Iterator[Finding]:

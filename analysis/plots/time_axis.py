@@ -35,7 +35,8 @@ SHADE: Final = 0.11
 HATCHED: Final[dict[str, Any]] = {"facecolor": "none", "edgecolor": "#999999", "hatch": "////", "linewidth": 0}
 """The style of a disturbance."""
 OPAQUE_MARKS_MAX: Final = 20
-"""The lines of more faults than this are pale, or they would cover the picture."""
+"""More lines of faults, or of leaders, than this are ever paler, or they would cover the picture."""
+OPACITY_MIN: Final = 0.05
 LABEL_PT: Final = 8
 CHARACTER_WIDTH_EM: Final = 0.6
 """The estimated width of a character, as a share of the font size."""
@@ -71,16 +72,16 @@ def mark_leaders(axes: Axes, run: Run) -> list[Artist]:
 def _draw_vertical_lines(axes: Axes, times_ns: Iterable[int], **style: Any) -> None:
     """Draws all lines as one artist: `axvline` takes seconds for the hundreds of lines of a long experiment."""
     if segments := [[(at_ns / 1e9, 0), (at_ns / 1e9, 1)] for at_ns in times_ns]:
-        lines = LineCollection(segments, transform=axes.get_xaxis_transform(), zorder=1, **style)
+        opacity = max(OPACITY_MIN, min(1, OPAQUE_MARKS_MAX / len(segments)))
+        lines = LineCollection(segments, transform=axes.get_xaxis_transform(), zorder=1, alpha=opacity, **style)
         axes.add_collection(lines, autolim=False)
 
 
 def shade_faults(axes: Axes, run: Run) -> list[Artist]:
     """Draws a line where each fault began, and shades the time that it lasted. Returns a legend's entry per kind."""
     colours, starts = _colours(run), run.faults["t_start"]
-    opacity = 1.0 if len(starts) <= OPAQUE_MARKS_MAX else 0.35
     line_colours = [colours[kind] for kind in run.faults["kind"]]
-    _draw_vertical_lines(axes, starts, color=line_colours, linewidth=0.9, alpha=opacity)
+    _draw_vertical_lines(axes, starts, color=line_colours, linewidth=0.9)
     if spans := _shaded_spans(run):
         # One artist, because `axvspan` takes milliseconds for each shade.
         corners = [[(start, 0), (start, 1), (end, 1), (end, 0)] for _, start, end in spans]
