@@ -193,7 +193,8 @@ def analysis(base: str | None, turns: int, operations: int, checks: bool, faults
     if base is not None and faults:
         click.echo(f"All {len(are_equal)} tables equal the base's.")
     others = "the other runs have" if checks else "a third is"
-    click.echo(f"\nCPU time. {operations:,} puts and gets; {others} {operations // 3:,} operations.")
+    if not faults:
+        click.echo(f"\nCPU time. {operations:,} puts and gets; {others} {operations // 3:,} operations.")
 
 
 @main.command(cls=Question)

@@ -91,7 +91,7 @@ FAULT_TARGETS: Final = {
     (LONG_CHAOS, "phases, ms"): (20, 30),
     (BUSY_CHAOS, "those three tables, ms"): (4, 5.6),
 }
-"""The same against release 2.5.0."""
+"""The same against release 2.5.0, in CPU time."""
 
 
 def run_analysis(
