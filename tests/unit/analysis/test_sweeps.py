@@ -227,7 +227,8 @@ class TestTheFigure:
     def test_overlapping_faults_are_shaded_once(self) -> None:
         faults = [*(fault(1 + number / 10, 5, "delay") for number in range(20)), fault(4, 6, "isolate")]
         axes = analysis.plot_latency(run_of([op(1, 5)], faults=faults))
-        assert [(shade.get_x(), shade.get_width()) for shade in axes.patches] == [(1, 3), (4, 2)]
+        (shades,) = [each for each in axes.collections if isinstance(each, PolyCollection)]
+        assert [tuple(shade.get_extents().intervalx) for shade in shades.get_paths()] == [(1, 4), (4, 6)]
 
 
 def band_of(axes: Any, number: int = 0) -> dict[float, tuple[float, float]]:
@@ -300,6 +301,34 @@ class TestSeeds:
         runs = {seed: of_seed(seed, seconds_of(1, ms), []) for seed, ms in enumerate((2, 100))}
         axes = analysis.plot_tail(analysis.concat(runs, names=["seed"]))
         assert (max(band_of(axes).items())[1], axes.get_ylim()[0] > 0.01) == ((0, 0.5), True)
+
+
+@pytest.mark.usefixtures("without_figures")
+@pytest.mark.parametrize(
+    ("took_effect", "said"),
+    [
+        ((True, True), 'read.</p>\n<p class="verdict good">The history is linearizable'),
+        ((True, False), "read. 1 of the faults took effect."),
+        ((False, False), 'so the run proves nothing.</p>\n<p class="verdict open">'),
+    ],
+    ids=["all took effect", "some", "none"],
+)
+def test_the_report_of_chaos_begins_with_its_faults_its_verdict_and_its_timeline(
+    took_effect: tuple[bool, bool], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft_actors.analysis.plots.report.picture", lambda *_, alt="": f"[{alt}]")
+    faults = one_a_second(Plan().drop(request=0.1), Plan().drop(request=0.2))
+    for row, is_so in zip(faults, took_effect, strict=True):
+        row["params"]["took_effect"] = is_so
+    ops = [row | {"op": "get", "key": "a", "found": False} for row in seconds_of(1, 2, 3)]
+    ops[0]["client"] = SETUP_CLIENT
+    run = run_of(ops, faults=faults, events=[event(0, 0, "command", line="raft-kv bench --chaos 3")])
+    analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text()
+    parts = ["injected 2 random faults", "is linearizable", "[What happened]", "Was anything lost?", "faults in force"]
+    assert sorted(parts, key=page.index) == parts
+    assert said in page
+    assert [page.count(each) for each in ("[What happened]", "[The sweep]", "your program")] == [1, 0, 0]
 
 
 class TestPyplot:
