@@ -51,7 +51,7 @@ from raft_actors.errors import (
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.daemons.disk import Writer, close_storage
-from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
+from raft_actors.peer.disk_faults import DIRECTORY_GONE, FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.engine import CHECK_VARIABLE, PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions, Ports
 from raft_actors.peer.event_journal import EventJournal
@@ -568,17 +568,21 @@ class Peer:
 
     def check_files(self) -> str | None:
         """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer does not
-        run. If the newest snapshot cannot be opened, the peer begins to write another."""
+        run. The peer then begins to write another snapshot, unless the answer is `DIRECTORY_GONE`."""
         runtime, storage = self.runtime, self._storage
         if runtime is None or storage is None:
             return None
         stored = runtime.engine.snapshots.stored
         index = LogIndex(0) if stored is None else stored.last.index
         try:
+            if isinstance(storage, FileStorage) and not storage.is_in_place():
+                return DIRECTORY_GONE
             if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
-                return f"its data directory has lost {', '.join(missing)}"
+                # That snapshot needs a new entry, whose write restores the last segment. It covers the earlier ones.
+                runtime.renew_snapshot(runtime.engine.state.log.last.index)
+                return f"its data directory has lost all or a part of {', '.join(missing)}"
         except OSError as failure:
-            return f"its data directory cannot be listed ({failure})"
+            return f"its data directory cannot be read ({failure})"
         return None if stored is None else runtime.check_snapshot(index)
 
     def shorten_replay(self, timeout_s: float) -> None:

@@ -21,8 +21,8 @@ import errno
 import os.path
 import stat
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
@@ -110,6 +110,29 @@ class DataDirectory:
     def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> None:
         """Writes all of `data` without a sync, from the reserve if the disk is full. Raises OSError."""
         self.reserve.retry_if_full(lambda: write_all(self.files, descriptor, data, offset), len(data))
+
+    def replace(self, name: str, parts: Iterable[bytes]) -> int:
+        """Replaces or creates a file, durably and atomically, and returns its descriptor. Raises OSError."""
+        temporary = name + UNFINISHED_SUFFIX
+        with suppress(FileNotFoundError):
+            self.files.unlink(self.descriptor, temporary)
+        with self.naming, ExitStack() as undo:
+            descriptor = self.create(temporary)
+            undo.callback(self.files.close, descriptor)
+            self.write(descriptor, b"".join(parts), 0)
+            self.files.sync(descriptor)
+            self.files.rename(self.descriptor, temporary, name)
+            self.files.sync(self.descriptor)
+            undo.pop_all()
+        return descriptor
+
+    def holds(self, name: str, size: int) -> bool:
+        """Whether a regular file of at least `size` bytes has this name. Raises OSError."""
+        try:
+            status = self.files.stat(self.descriptor, name)
+        except FileNotFoundError:
+            return False
+        return stat.S_ISREG(status.mode) and status.size >= size
 
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""

@@ -77,6 +77,10 @@ class Files:
         """Status of what is at the path itself, not of what a link there points to."""
         return _status(os.lstat(path))
 
+    def stat(self, directory: int, name: str) -> FileStatus:
+        """Status of what has this name in an open directory. Never follows a symbolic link."""
+        return _status(os.stat(name, dir_fd=directory, follow_symlinks=False))
+
     def make_directory(self, path: str) -> None:
         """Creates a directory with mode 0700, whatever the umask. Its parent must exist."""
         os.mkdir(path, DIRECTORY_MODE)

@@ -83,7 +83,8 @@ _VOTE: Final = Struct("<B16s")  # voted?, for whom
 _SEGMENT: Final = Struct("<16sIQIQB16sIQIQB")  # the fields are listed in `encode_segment_header`
 _IDENTITY: Final = Struct("<16sIB")  # directory id, member id, length of the group's name
 
-FRAME_BYTES: Final = _HEAD.size + _CRC.size
+CRC_BYTES: Final = _CRC.size
+FRAME_BYTES: Final = _HEAD.size + CRC_BYTES
 MARK_PREFIXES: Final = tuple(
     MAGIC + bytes((version, kind)) for version in READABLE_FORMATS for kind in (GROUP_HEADER, SYNCED_MARK)
 )
@@ -175,6 +176,11 @@ def encode_frame(kind: int, at: EntryId, body: bytes, chain: int) -> tuple[bytes
     """One record, and its CRC."""
     head, tail, crc = enclose(kind, at, body, chain)
     return head + body + tail, crc
+
+
+def decode_crc(tail: bytes) -> int:
+    """Returns the CRC that a record's last `CRC_BYTES` hold."""
+    return int.from_bytes(tail, "little")
 
 
 def read_length(head: bytes) -> int | None:

@@ -30,7 +30,8 @@ the file, so a mark in a file without a complete header is damage.
 
 **Missing files.** A missing file is detected because the next file names it. If a good snapshot covers everything
 before some later file, the log begins at that file instead, as the compaction intended. Such a file may truncate
-entries from before its beginning; they are absent, and the snapshot covers them.
+entries from before its beginning; they are absent, and the snapshot covers them. A file that ends before the next
+file's `continues` was cut short, and a snapshot makes up for it in the same way.
 
 `recover` finds the head, follows the chain back, replays each file (`_Walk`), and joins the log to the newest snapshot.
 """
@@ -47,7 +48,7 @@ from raft_actors.core.effects import Append, HardState
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
 from raft_actors.errors import LogDamaged
-from raft_actors.storage.directory import SEGMENT_SUFFIX, DataDirectory
+from raft_actors.storage.directory import SEGMENT_SUFFIX, UNFINISHED_SUFFIX, DataDirectory
 from raft_actors.storage.files import READ, closed_after, read_all
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
 from raft_actors.storage.records import (
@@ -226,6 +227,8 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     log.files = [each for each in log.files if each.number <= log.continues.segment]
     kept = {each.number for each in log.files}
     log.void = [segment_name(number) for number in numbers if number not in kept]
+    names = directory.files.list_names(directory.descriptor)
+    log.void += sorted(name for name in names if name.endswith(SEGMENT_SUFFIX + UNFINISHED_SUFFIX))
     return log
 
 
@@ -283,30 +286,33 @@ def _is_valid(directory: DataDirectory, segment: Segment) -> bool:
 def _chain_of(directory: DataDirectory, head: Segment, numbers: frozenset[int], found: FoundSnapshots) -> list[Segment]:
     """The files from the first to the head, each found through the one after it.
 
-    The chain begins with the log's very first file. If that is gone, it begins with the first file that starts at or
-    below a good snapshot's index: no earlier file is needed, whether or not it still exists.
+    The chain begins with the log's very first file. If a file is gone or cut short, it begins with the first later
+    file that starts at or below a good snapshot's index: no earlier file is needed, whether or not it still exists.
     """
     chain = [head]
     while (earlier := _header_of(chain[0]).continues.segment) != 0:
+        header = _header_of(chain[0])
         if earlier not in numbers:
-            return _from_first_covered(directory, chain, found)
+            if covered := _from_first_covered(chain, found):
+                return covered
+            why = f"missing before {chain[0].name}"
+            raise _unreachable(directory, found, segment_name(earlier), header.before.index, why)
         segment = load_segment(directory, earlier, SEGMENT_HEADER_BYTES_MAX)  # the log need not fit into memory twice
+        if segment.size < header.continues.offset and (covered := _from_first_covered(chain, found)):
+            return covered
         if segment.header is None:
             raise damaged(directory.path, segment.name, 0, 0, f"broken, although {chain[0].name} continues it")
         chain.insert(0, segment)
     return chain
 
 
-def _from_first_covered(directory: DataDirectory, chain: list[Segment], found: FoundSnapshots) -> list[Segment]:
-    """Returns the chain from its first file that begins at or below the snapshot's index. The file before the chain is
-    missing, so this raises `LogDamaged` if there is no such file."""
+def _from_first_covered(chain: list[Segment], found: FoundSnapshots) -> list[Segment]:
+    """Returns the chain from its first file that begins at or below the snapshot's index; empty without such a file."""
     covered = 0 if found.meta is None else found.meta.last.index
     for at, segment in enumerate(chain):
         if covered > 0 and covered >= _header_of(segment).before.index:
             return chain[at:]
-    header = _header_of(chain[0])
-    missing = segment_name(header.continues.segment)
-    raise _unreachable(directory, found, missing, header.before.index, f"missing before {chain[0].name}")
+    return []
 
 
 def _header_of(segment: Segment) -> SegmentHeader:

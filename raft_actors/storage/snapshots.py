@@ -44,6 +44,7 @@ from raft_actors.storage.directory import SNAPSHOT_SUFFIX, UNFINISHED_SUFFIX, Da
 from raft_actors.storage.files import READ, Files, read_all, write_all
 from raft_actors.storage.log_state import ImpossibleRecord
 from raft_actors.storage.records import (
+    CRC_BYTES,
     FRAME_BYTES,
     READABLE_FORMATS,
     SNAPSHOT_CHUNK,
@@ -51,6 +52,7 @@ from raft_actors.storage.records import (
     SNAPSHOT_HEADER,
     Identity,
     RecordFrame,
+    decode_crc,
     enclose,
     encode_frame,
     encode_name,
@@ -285,6 +287,7 @@ class SnapshotWriter(RecordsWriter):
 
     def _append(self, *parts: bytes | memoryview) -> None:
         assert self._descriptor is not None, "this snapshot is written, abandoned or failed"
+        self._require_intact()  # before the write, which would hide a truncation
         space = self._files.space(self._descriptor)
         left_bytes = space.free + self._directory.reserve.held_bytes - sum(map(len, parts))
         if left_bytes < reserve_of(space.total) // SNAPSHOT_LEAVES_DIVISOR:
@@ -294,7 +297,15 @@ class SnapshotWriter(RecordsWriter):
     def _write(self, descriptor: int, part: bytes | memoryview) -> None:
         self._directory.write(descriptor, part, self._offset)
 
+    def _require_intact(self) -> None:
+        """Raises OSError if another program has deleted, replaced or truncated the unfinished file."""
+        assert self._descriptor is not None, "a snapshot that is being written has a file"
+        named = self._files.stat(self._directory.descriptor, self._name)
+        if named.identity != self._files.fstat(self._descriptor).identity or named.size != self._offset:
+            raise OSError(errno.ESTALE, "another program has replaced or truncated it")
+
     def _name_durably(self) -> None:
+        self._require_intact()
         if self._reads_back:  # before it is named, or a bad file would make the member delete its older, good data
             self._read_back()
         with self._directory.naming:
@@ -367,6 +378,23 @@ class SnapshotRecords:
             raise self.damaged(at, f"an end that does not fit {count} chunks of {size} bytes")
         if frame.end_offset != self._size:
             raise self.damaged(frame.end_offset, "extra bytes after its end")
+
+    def check_size(self) -> None:
+        """Raises `SnapshotDamaged` unless the file has the size that was written, or OSError from the disk.
+
+        The last record states that size, so this reads no chunk.
+        """
+        header_end = (self._header_frame or self.header()).end_offset
+        at = self._size - FRAME_BYTES - _END.size
+        if at >= header_end:
+            chain = decode_crc(read_all(self._files, self._descriptor, CRC_BYTES, at - CRC_BYTES))
+            data = read_all(self._files, self._descriptor, self._size - at, at)
+            end = read_frame(data, 0, len(data), chain)
+            if end is not None and end.kind == SNAPSHOT_END:
+                count = end.entry_index
+                if (size := at - header_end - count * FRAME_BYTES) >= 0 and is_end(end, count, size):
+                    return
+        raise self.damaged(self._size, "the file does not end with its last record")
 
     def close(self) -> None:
         self._files.close(self._descriptor)

@@ -52,20 +52,41 @@ no removal is synced. If the snapshot covers the whole log, that rule can still 
   segment before it has to stay too.
 
 In both cases a new segment is created and marked, as by an idle start, and all earlier segments are removed.
+
+**Files that another program changes.** Suppose that a backup tool replaces the last segment by a copy. Writes and syncs
+through our descriptor still succeed, but no start will read them. Stopping would not help: a last segment that is gone,
+outdated or cut short looks like a power cut, so the next start would silently forget acknowledged writes and votes.
+So the last segment's bytes stay in memory, and after each sync we check three things:
+
+- its name still leads to the descriptor's inode, whose number cannot be reused while the descriptor is open;
+- the file ends where our write ended;
+- the CRC before our write is still there. A write beyond the end of a truncated file leaves zeros in its place.
+
+If not, the segment is *rewritten*: all its bytes go into a new file, which is synced and renamed, and the name is
+synced. A lost IDENTITY is rewritten too. The check follows the sync, so it sees a change before or during the write,
+and `write` returns only when the group and all before it in the segment are durable under the segment's name. A crash
+during a rewrite leaves the other program's file or ours, and the group was not acknowledged. A rewrite that fails
+raises `LogDamaged`, after which the member does not restart by itself.
+
+The same check precedes a new segment and `close`, and `measure` makes it while the log is idle. Only a crash between
+the change and the next check goes unnoticed. Earlier segments and snapshots are not in memory, but a start notices
+their loss, and a newer snapshot makes up for it (`missing_files`).
 """
 
 from __future__ import annotations
 
 import errno
+import logging
+import time
 from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import Final, NoReturn
 
 from raft_actors.core.effects import HardState, Record
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import EntryId, Incarnation, LogIndex, MemberId
-from raft_actors.errors import SnapshotFailed, StorageFailed
+from raft_actors.errors import LogDamaged, SnapshotFailed, StorageError, StorageFailed
 from raft_actors.storage.directory import (
     IDENTITY,
     UNFINISHED_SUFFIX,
@@ -73,16 +94,29 @@ from raft_actors.storage.directory import (
     named_os_errors,
     open_data_directory,
 )
-from raft_actors.storage.files import READ, Files, closed_after
+from raft_actors.storage.files import Files, read_all
 from raft_actors.storage.interface import DiskUsage, Reading, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
-from raft_actors.storage.records import Position, SegmentHeader, encode_group, encode_mark, encode_segment_header
+from raft_actors.storage.records import (
+    CRC_BYTES,
+    Position,
+    SegmentHeader,
+    decode_crc,
+    encode_group,
+    encode_identity,
+    encode_mark,
+    encode_segment_header,
+)
 from raft_actors.storage.recovery import LogFile, RecoveredLog, first_needed, recover, segment_name
 from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import SnapshotHeader, SnapshotName, SnapshotReader, SnapshotWriter, newest_names
 
+LOG: Final = logging.getLogger("raft_actors.storage")
+
 SEGMENTS_IN_RESERVE: Final = 4
 """A segment counts as full at this fraction of the disk's reserve (1/4), if not earlier."""
+REWRITE_DELAY_S: Final = 0.2
+"""Seconds before a lost file is rewritten. A new file would make an `rm -r` of the whole directory fail."""
 
 
 class FileStorage:
@@ -103,6 +137,9 @@ class FileStorage:
         self._writer: SnapshotWriter | None = None
         """The most recent snapshot writer; only the snapshot thread and `close` use it."""
         self._descriptor: int | None = None
+        self._written: list[bytes] = []
+        """All bytes of the current segment, in case it has to be rewritten."""
+        self._identity_record = encode_identity(directory.identity)
         self._end = log.continues
         """The position at which the next record is written."""
         self._marked, self._has_groups = True, False
@@ -163,9 +200,14 @@ class FileStorage:
         return sum(each.size for each in self._log_files) + self._end.offset
 
     def measure(self) -> DiskUsage | None:
-        """Refill the reserve and measure the disk; None if the disk rejects that."""
+        """Rewrite lost files, refill the reserve and measure the disk; None if the disk rejects that.
+
+        Raises `LogDamaged` if a rewrite fails.
+        """
         directory = self._directory
         try:
+            if self._failure is None:
+                self._rewrite_lost_files(self._end)
             is_free_usable = directory.reserve.refill()
             space = self._files.space(directory.descriptor)
             names = self._files.list_names(directory.descriptor)
@@ -187,8 +229,7 @@ class FileStorage:
         )
 
     def _size_of(self, name: str) -> int:
-        with closed_after(self._files, self._files.open(self._directory.descriptor, name, READ)) as descriptor:
-            return self._files.fstat(descriptor).size
+        return self._files.stat(self._directory.descriptor, name).size
 
     def write_genesis(self, genesis: Genesis) -> None:
         """Make the genesis durable; the same one again writes nothing. Raises `StorageFailed`."""
@@ -237,15 +278,23 @@ class FileStorage:
     def open_snapshot(self, index: LogIndex) -> SnapshotReader:
         return SnapshotReader(self._directory, self._name_of(index))
 
+    def is_in_place(self) -> bool:
+        """Whether the next start would find this directory. Any thread may ask. Raises OSError."""
+        return self._directory.is_in_place()
+
     def missing_files(self, snapshot_index: LogIndex) -> list[str]:
-        """Returns the files that a start from this snapshot would need beside it, and that are gone.
+        """Returns the files that a start from this snapshot would need beside it, and that are gone or cut short.
 
         Any thread may ask. Raises OSError.
         """
+        end = self._end  # read first: a file only grows meanwhile
         log_files = list(self._log_files)
-        segments = [segment_name(each.number) for each in log_files[first_needed(log_files, snapshot_index) :]]
-        names = self._files.list_names(self._directory.descriptor)
-        return [name for name in (IDENTITY, *segments) if name not in names]
+        sizes = {IDENTITY: len(self._identity_record)}
+        # Without a snapshot, a start also needs the files before the first entry: they hold the genesis.
+        first = first_needed(log_files, snapshot_index) if snapshot_index else 0
+        for each in log_files[first:]:
+            sizes[segment_name(each.number)] = end.offset if each.number == end.segment else each.size
+        return [name for name, size in sizes.items() if not self._directory.holds(name, size)]
 
     def compact(self, to: LogIndex) -> None:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.
@@ -260,11 +309,11 @@ class FileStorage:
         except OSError:
             return
         # A newer snapshot will do: it may have been written because the file of this one was lost.
-        if to > max(snapshots, default=0):
+        if not any(self._is_complete(name) for name in snapshots.values() if name.index >= to):
             writer = self._writer  # read before `_covered`, which the snapshot thread changes first
             written = writer.index if writer is not None and writer.committed else self._covered
             assert to <= written, f"compaction to {to}, and the newest snapshot is that of {written}"
-            return  # the file was deleted: keep the log, and the member, whose memory may be the last copy of the state
+            return  # the file is lost: keep the log, and the member, whose memory may be the last copy of the state
         self._remove_segments(to)
         for name in snapshots.values():
             if name.index < to:
@@ -274,6 +323,15 @@ class FileStorage:
             self._next_segment(self._state.hard_state, self._state.last)
             self.mark_synced()
             self._remove_segments(to)
+
+    def _is_complete(self, name: SnapshotName) -> bool:
+        """Whether this snapshot can be opened, and has the size that was written."""
+        try:
+            with closing(SnapshotReader(self._directory, name)) as reader:
+                reader.check_size()
+        except (StorageError, OSError):
+            return False
+        return True
 
     def _remove_segments(self, to: LogIndex) -> None:
         """Removes the segments that a snapshot at `to` makes unnecessary."""
@@ -297,7 +355,7 @@ class FileStorage:
         return names.get(index, SnapshotName(index, 0))
 
     def close(self) -> None:
-        """Writes a synced mark, unlocks and closes. Safe to call again. Raises `StorageFailed` only after closing."""
+        """Writes a synced mark, unlocks and closes. Safe to call again. Raises `StorageError` only after closing."""
         if self._closed:
             return
         if self._writer is not None:
@@ -305,8 +363,9 @@ class FileStorage:
         try:
             if self._failure is None:
                 self.mark_synced()
+                self._keep_files(self._end)
         finally:
-            self._closed = True
+            self._closed, self._written = True, []
             self._close_segment()
             self._directory.close()
 
@@ -361,7 +420,7 @@ class FileStorage:
                 self._files.sync(self._directory.descriptor)
         except OSError as rejection:
             self._fail(rejection)
-        self._end = Position(number, size, chain)
+        self._end, self._written = Position(number, size, chain), [data]
         self._log_files.append(LogFile(number=number, size=0, before=before))
 
     @property
@@ -370,6 +429,7 @@ class FileStorage:
 
     def _next_segment(self, hard_state: HardState, before: EntryId) -> None:
         """Continues the log in a new segment. `hard_state` and `before` are term, vote and the last entry so far."""
+        self._keep_files(self._end)  # the last moment at which this segment is in memory
         self._log_files[-1].size = self._end.offset
         self._create_segment(self._end.segment + 1, hard_state, before, self._end, 0)
         self._marked, self._has_groups = False, False
@@ -396,7 +456,8 @@ class FileStorage:
         self._marked, self._has_groups = False, True
 
     def _append(self, data: bytes, chain: int) -> None:
-        """Write at the end and sync. Raises `StorageFailed`."""
+        """Write at the end, sync, and make sure that a start finds the data. Raises `StorageFailed`, `LogDamaged`."""
+        previous_end = self._end
         assert self._descriptor is not None, "a storage that is open has a segment"
         try:
             self._directory.write(self._descriptor, data, self._end.offset)
@@ -404,6 +465,8 @@ class FileStorage:
         except OSError as rejection:
             self._fail(rejection)
         self._end = Position(self._end.segment, self._end.offset + len(data), chain)
+        self._written.append(data)
+        self._keep_files(previous_end)
 
     def _fail(self, rejection: OSError) -> NoReturn:
         file = f"{self._directory.path}/{segment_name(self._end.segment)}"
@@ -429,6 +492,64 @@ class FileStorage:
                 f"the member's storage stopped after an earlier error: {self._failure}; "
                 "check the disk, then start the member again"
             )
+
+    # -- files that another program has changed
+
+    def _keep_files(self, checked: Position) -> None:
+        """Like `_rewrite_lost_files`, but a check that the disk rejects raises `StorageFailed`."""
+        try:
+            self._rewrite_lost_files(checked)
+        except OSError as rejection:
+            self._fail(rejection)
+
+    def _rewrite_lost_files(self, checked: Position) -> None:
+        """Rewrites the current segment and IDENTITY if need be. `checked` is the segment's end at the last check.
+
+        Raises `LogDamaged`, or OSError if the files cannot be checked.
+        """
+        if not self._is_segment_intact(checked):
+            self._rewrite(segment_name(self._end.segment), self._written)
+        if not self._directory.holds(IDENTITY, len(self._identity_record)):
+            self._rewrite(IDENTITY, [self._identity_record])
+
+    def _is_segment_intact(self, checked: Position) -> bool:
+        """Makes the three checks of the module docstring. Raises OSError."""
+        assert self._descriptor is not None, "a storage that is open has a segment"
+        try:
+            named = self._files.stat(self._directory.descriptor, segment_name(self._end.segment))
+        except FileNotFoundError:
+            return False
+        if named.identity != self._files.fstat(self._descriptor).identity or named.size != self._end.offset:
+            return False
+        crc = read_all(self._files, self._descriptor, CRC_BYTES, checked.offset - CRC_BYTES)
+        return decode_crc(crc) == checked.chain
+
+    def _rewrite(self, name: str, parts: Sequence[bytes]) -> None:
+        """Does nothing if the whole directory was taken away, which `write` reports."""
+        if not self._directory.is_in_place():
+            return
+        time.sleep(REWRITE_DELAY_S)
+        file = f"{self._directory.path}/{name}"
+        cause = f"another program has deleted, replaced or truncated {file}"
+        try:
+            descriptor = self._directory.replace(name, parts)
+        except OSError as rejection:
+            if not self._directory.is_in_place():
+                return
+            self._failure = f"{cause}, and writing it again failed: {rejection.strerror or rejection}"
+            raise LogDamaged(
+                f"{self._failure}; acknowledged writes may be missing, so unless you can put back a complete copy of "
+                "the file, replace this member (`raft-kv member replace`) or restore a backup",
+                file=file,
+                offset=0,
+                index=self._state.last.index,
+            ) from rejection
+        if name == IDENTITY:
+            self._files.close(descriptor)
+        else:
+            self._close_segment()
+            self._descriptor = descriptor
+        LOG.warning("%s, so its member has written it again: keep other programs out of the data directory", cause)
 
 
 def is_file_storage(open_storage: object) -> bool:

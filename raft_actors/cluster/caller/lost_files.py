@@ -1,7 +1,7 @@
 """The first step of a shutdown: make sure that the members have the files from which the next start resumes.
 
-Suppose that a cleaning job has deleted a member's snapshots. The member still works, because its state is in memory,
-but a shutdown would destroy that last copy. So the member first writes another snapshot.
+Suppose that a cleaning job has deleted or truncated a member's snapshots. The member still works, because its state is
+in memory, but a shutdown would destroy that last copy. So the member first writes another snapshot.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
+from raft_actors.peer.disk_faults import DIRECTORY_GONE
 
 ASK_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.5
@@ -33,9 +34,12 @@ def renew_lost_files(
     group: str, peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, report: Callable[[str], None]
 ) -> dict[MemberId, str]:
     """Has each member that lacks a file write a snapshot. Returns a message for each member that still lacks one."""
-    lacking = {each: peers[each] for each in _check_files(peers)}
-    if not lacking:
+    found = _check_files(peers)
+    if not found:
         return {}
+    # A snapshot would not help such a member, and the new entry for it would end the member's process.
+    without_directory = {each: why for each, why in found.items() if why == DIRECTORY_GONE}
+    lacking = {each: peers[each] for each in found.keys() - without_directory}
     calls = {each: begin(peer, "save_snapshot", SNAPSHOT_S_MAX) for each, peer in lacking.items()}
     begun = [call for call in calls.values() if call is not None]
     deadline, work = Deadline(timeout_s, STALL_S), MemberWork(group)
@@ -43,10 +47,10 @@ def renew_lost_files(
         for peer in peers.values():  # a new snapshot needs a higher index, and only the leader can append an entry
             begin(peer, "propose", b"")
         report(f"shutting down: {work.poll(deadline) or 'replacing a lost snapshot'}")
-    still_lacking = _check_files(lacking, silent="it lacked a file, and no longer answers")
+    still_lacking = without_directory | _check_files(lacking, silent="it lacked a file, and no longer answers")
     return {
-        each: f"member {each} may be unable to start again, because {why}{_outcome(calls[each])}"
-        for each, why in still_lacking.items()
+        each: f"member {each} may be unable to start again, because {why}{_outcome(calls.get(each))}"
+        for each, why in sorted(still_lacking.items())
     }
 
 

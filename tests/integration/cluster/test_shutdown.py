@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -88,14 +90,65 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     kv.shutdown(group_name)
     assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
-    delete_files(data_dir, "*/0/log-*")
-    delete_files(data_dir, "*/0/IDENTITY")
-    with pytest.raises(StorageError, match=r"has lost IDENTITY, log-.*save a backup"):
+    Path(data_dir, group_name, "0").rename(Path(data_dir, "elsewhere"))
+    with pytest.raises(StorageError, match=r"directory was deleted, renamed or replaced.*save a backup"):
         kv.shutdown(group_name)
     backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
-    with pytest.raises(PeerFailed, match="has lost IDENTITY"):
+    with pytest.raises(PeerFailed, match="directory was deleted, renamed or replaced"):
         kv.shutdown(group_name, flush=False)
     assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/new").get("a") == 1
+
+
+def change_files(data_dir: str, how: str) -> None:
+    """Replaces each member's newest log file by a copy, or truncates or deletes all that a start reads."""
+    for directory in Path(data_dir).glob("*/[0-9]"):
+        segments = sorted(directory.glob("*.seg"))
+        if how == "replaced":
+            os.replace(shutil.copy2(segments[-1], directory / "copy"), segments[-1])
+            continue
+        for file in (*segments, *directory.glob("*.snap"), directory / "IDENTITY"):
+            if how == "deleted":
+                file.unlink()
+            else:
+                os.truncate(file, file.stat().st_size // 2)
+
+
+@pytest.mark.parametrize(
+    ("members", "how"),
+    [
+        (1, "replaced"),
+        *(pytest.param(1, how, marks=pytest.mark.slow_cluster) for how in ("truncated", "deleted")),
+        *(pytest.param(3, how, marks=pytest.mark.slow_cluster) for how in ("replaced", "truncated", "deleted")),
+    ],
+)
+def test_a_store_whose_files_were_changed_resumes_with_every_write(
+    group_name: str, data_dir: str, members: int, how: str
+) -> None:
+    store = kv.start(group_name, members=members, data_dir=data_dir, config=CONFIG)
+    for number in range(40):
+        if number == 30:
+            change_files(data_dir, how)
+        store.put(f"key/{number}", number)
+    kv.shutdown(group_name)
+    store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
+    assert [store.get(f"key/{number}") for number in range(40)] == list(range(40))
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("how", ["truncated", "deleted"])
+def test_an_idle_store_resumes_although_its_snapshots_and_all_its_log_files_were_lost(
+    group_name: str, data_dir: str, members: int, how: str
+) -> None:
+    kv.start(group_name, members=members, data_dir=data_dir, config=CONFIG).put("large", bytes(100_000))
+    for member_id in range(members):
+        ray.get(ray.get_actor(peer_name(group_name, MemberId(member_id)), namespace=NAMESPACE).save_snapshot.remote())
+    kv.shutdown(group_name)
+    kv.start(group_name, data_dir=data_dir, config=CONFIG).put("last", 1)
+    change_files(data_dir, how)
+    kv.shutdown(group_name)
+    store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
+    assert (store.get("large"), store.get("last")) == (bytes(100_000), 1)
 
 
 @pytest.mark.slow_cluster

@@ -337,9 +337,14 @@ def run_scenario(program: str, directory: str) -> dict[str, Any]:
     return found
 
 
+def delete_at_once(directory: Path) -> None:
+    """Deletes a running member's directory. In a slow `rmtree`, the member would write its deleted files again."""
+    shutil.rmtree(directory.rename(directory.with_name("deleted")))
+
+
 def lose_member_1(group: raft_actors.Group, data_dir: str) -> None:
     actors = group.peers[1], group.servers[1]
-    shutil.rmtree(Path(data_dir, group.name, "1"))
+    delete_at_once(Path(data_dir, group.name, "1"))
     for actor in actors:
         ray.kill(actor)
     eventually(lambda: not kv.status(group.name).has_quorum)

@@ -240,6 +240,15 @@ class FaultyFiles:
         inode = self.descriptors[descriptor].inode
         if inode is None:
             return FileStatus(mode=stat.S_IFDIR | 0o700, uid=0, size=0, identity=(1, 1), links=2)
+        return self._status(inode)
+
+    def stat(self, directory: int, name: str) -> FileStatus:
+        self._read_call()
+        if name not in self.cached_names:
+            raise FileNotFoundError(errno.ENOENT, name)
+        return self._status(self.cached_names[name])
+
+    def _status(self, inode: Inode) -> FileStatus:
         links = sum(1 for each in self.cached_names.values() if each is inode)
         return FileStatus(mode=inode.mode, uid=0, size=len(inode.cache), identity=(1, id(inode)), links=links)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import os
 import threading
 import time
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.snapshots import manager
 from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.storage import wal
 from raft_actors.storage.directory import named_os_errors
 from raft_actors.storage.files import Files
 from raft_actors.storage.interface import Reading, Storage
@@ -42,6 +45,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_module, "IO_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(peer_module, "LOCK_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(manager, "RETRY_MS", (1, 2))
+    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0, raising=False)
 
 
 class BadFiles(Files):
@@ -64,12 +68,13 @@ class BadFiles(Files):
 
 
 class NodeWithFiles(Node):
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, segment_bytes_max: int = 1 << 20) -> None:
         super().__init__()
+        self.segment_bytes_max = segment_bytes_max
         self.path, self.files = path / "member", BadFiles()
 
     def open_storage(self, reading: Reading) -> Storage:  # type: ignore[override]
-        options = {"segment_bytes_max": 1 << 20, "allow_unsafe_data_dir": True, "files": self.files}
+        options = {"segment_bytes_max": self.segment_bytes_max, "allow_unsafe_data_dir": True, "files": self.files}
         return FileStorage.open(str(self.path), group=GROUP, member_id=ONE, reading=reading, **options)
 
 
@@ -168,6 +173,50 @@ def test_an_idle_leader_replaces_a_snapshot_that_it_cannot_send(begin: Begin, tm
     assert not can_send_snapshot(peer)
     wait_for(lambda: can_send_snapshot(peer))
     peer.kill(LONG_S)  # raises if the peer has failed
+    assert not node.end_reasons
+
+
+@pytest.mark.parametrize(("pattern", "position"), [("*.snap", 0), ("*.seg", -2), ("*.seg", -1), ("IDENTITY", 0)])
+def test_the_check_before_a_shutdown_makes_up_for_a_truncated_file(
+    begin: Begin, tmp_path: Path, pattern: str, position: int
+) -> None:
+    node = NodeWithFiles(tmp_path, segment_bytes_max=1)
+    peer = leading(begin, node)
+    last_index = peer.save_snapshot(LONG_S)
+    for _ in range(2):
+        peer.propose(join_batches([raw_batch([b"y"])]))
+        last_index += 1
+        wait_for(lambda: peer.status()["commit_index"] == last_index)  # noqa: B023
+    assert peer.check_files() is None
+    file = sorted(node.path.glob(pattern))[position]
+    os.truncate(file, file.stat().st_size - 40)
+    wait_for(lambda: peer.check_files() is None)
+    peer.kill(LONG_S)
+    with closing(node.open_storage(nullcontext)) as storage:
+        assert storage.recovered.last.index >= last_index
+        assert not storage.recovered.damaged_snapshots
+        assert not storage.recovered.torn_bytes
+
+
+def test_the_check_before_a_shutdown_reports_a_directory_that_was_moved(begin: Begin, tmp_path: Path) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    peer.save_snapshot(LONG_S)  # the log is idle from now on
+    moved = node.path.rename(tmp_path / "moved")
+    assert peer.check_files() == "its data directory was deleted, renamed or replaced"
+    moved.rename(node.path)
+    assert peer.check_files() is None
+
+
+def test_a_peer_that_cannot_rewrite_its_log_does_not_restart_without_it(begin: Begin, tmp_path: Path) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    (file,) = node.path.glob("*.seg")
+    file.with_name(file.name + ".new").mkdir()
+    file.unlink()
+    peer.propose(join_batches([raw_batch([b"y"])]))
+    wait_for(lambda: node.stopped)
+    assert node.stopped.startswith("damaged data: ")
     assert not node.end_reasons
 
 

@@ -1,0 +1,277 @@
+"""Another program deletes, replaces or truncates the files of an open `FileStorage`. A start finds every write."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import shutil
+from collections.abc import Callable
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from raft_actors.core.types import LogIndex
+from raft_actors.errors import LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
+from raft_actors.storage import wal
+from raft_actors.storage.files import Files
+from raft_actors.storage.interface import Recovered
+from raft_actors.storage.wal import FileStorage
+from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
+from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, meta, take_snapshot, vote
+
+FIRST = "log-00000001.seg"
+
+
+@pytest.fixture(autouse=True)
+def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0, raising=False)
+
+
+class HookedFiles(Files):
+    """Real files. Instead of a sync, they run the action that the test has set, once."""
+
+    before_sync: Callable[[], object] | None = None
+
+    def sync(self, descriptor: int) -> None:
+        action, self.before_sync = self.before_sync, None
+        if action is not None:
+            action()
+
+    sync_data = sync
+
+
+def open_log(path: Path | str, files: Files | FaultyFiles | None = None, segment_bytes: int = 1 << 20) -> FileStorage:
+    options = {"segment_bytes_max": segment_bytes, "allow_unsafe_data_dir": True, "files": files or HookedFiles()}
+    return FileStorage.open(str(path), group=GROUP, member_id=MEMBER, **options)
+
+
+def with_entries(storage: FileStorage, last_index: int) -> FileStorage:
+    storage.write_genesis(GENESIS)
+    storage.write([vote(1, OTHER)])
+    for index in range(1, last_index + 1):
+        storage.write([append(command(1, index))])
+    return storage
+
+
+def after_a_crash(directory: Path) -> Recovered:
+    """Starts on a copy of the directory, so that the open storage has no chance to repair anything."""
+    with closing(open_log(shutil.copytree(directory, directory.with_name("crashed")))) as storage:
+        return storage.recovered
+
+
+def replace_by_copy(file: Path) -> None:
+    os.replace(shutil.copy2(file, file.with_name("copy")), file)
+
+
+def rename_and_copy(file: Path) -> None:
+    shutil.copy2(file.rename(file.with_name("kept")), file)
+
+
+def truncate(file: Path) -> None:
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def replace_by_older_copy(file: Path) -> None:
+    replace_by_copy(file)
+    truncate(file)
+
+
+def rename(file: Path) -> None:
+    file.rename(file.with_name("kept"))
+
+
+def replace_by_link(file: Path) -> None:
+    rename(file)
+    file.symlink_to("kept")
+
+
+def empty(file: Path) -> None:
+    os.truncate(file, 0)
+
+
+def delete(file: Path) -> None:
+    file.unlink()
+
+
+LOSSES = (replace_by_older_copy, rename, replace_by_link, truncate, empty, delete)
+Change = Callable[[Path], None]
+any_change = pytest.mark.parametrize("change", [replace_by_copy, rename_and_copy, *LOSSES])
+any_loss = pytest.mark.parametrize("change", LOSSES)
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> Path:
+    return tmp_path / "member"
+
+
+class TestTheLastSegment:
+    @any_change
+    @pytest.mark.parametrize("when", ["before the write", "before the sync", "before a mark", "before a new segment"])
+    def test_a_start_finds_every_acknowledged_entry_and_vote(self, place: Path, change: Change, when: str) -> None:
+        files = HookedFiles()
+        with closing(with_entries(open_log(place, files, 1 if "segment" in when else 1 << 20), 3)) as storage:
+            last = max(place.glob("*.seg"))
+            if when == "before the sync":
+                files.before_sync = lambda: change(last)
+            else:
+                change(last)
+            if when == "before a mark":
+                storage.mark_synced()
+            storage.write([vote(2, OTHER), append(command(2, 4))])
+            found = after_a_crash(place)
+        assert found.entries == (command(1, 1), command(1, 2), command(1, 3), command(2, 4))
+        assert (found.genesis, found.hard_state) == (GENESIS, vote(2, OTHER))
+
+    @any_loss
+    @pytest.mark.parametrize("name", [FIRST, "IDENTITY"])
+    @pytest.mark.parametrize("call", [FileStorage.measure, FileStorage.close])
+    def test_an_idle_storage_rewrites_it_too(
+        self, place: Path, change: Change, name: str, call: Callable[[FileStorage], object]
+    ) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            storage.mark_synced()
+            change(place / name)
+            call(storage)
+            found = after_a_crash(place)
+        assert (found.last.index, found.hard_state) == (3, vote(1, OTHER))
+        assert found.incarnation.directory_id == storage.recovered.incarnation.directory_id
+
+    def test_one_change_causes_one_rewrite_and_one_warning(self, place: Path, caplog: pytest.LogCaptureFixture) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            os.link(place / FIRST, place.with_name("backup"))  # no change: the name still leads to the file
+            storage.write([append(command(1, 4))])
+            replace_by_copy(place / FIRST)
+            for index in range(5, 8):
+                storage.write([append(command(1, index))])
+        (warning,) = caplog.messages
+        assert f"{FIRST}, so its member has written it again" in warning
+
+    def test_a_rewrite_does_not_obstruct_the_deletion_of_the_directory(
+        self, place: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            for file in place.iterdir():
+                file.unlink()
+            monkeypatch.setattr(wal.time, "sleep", lambda _: place.rmdir())
+            with pytest.raises(StorageFailed, match="its directory was removed"):
+                storage.write([append(command(1, 4))])
+
+    def test_a_rewrite_that_fails_is_damage_until_a_complete_copy_is_put_back(self, place: Path) -> None:
+        """After `StorageFailed` the member would restart, and forget its log."""
+        with closing(with_entries(open_log(place), 3)) as storage:
+            rename(place / FIRST)
+            (place / FIRST).mkdir()
+            with pytest.raises(LogDamaged, match=r"writing it again failed.*put back a complete copy"):
+                storage.write([append(command(1, 4))])
+            with pytest.raises(StorageFailed, match="stopped after an earlier error"):
+                storage.write([append(command(1, 4))])
+        (place / FIRST).rmdir()
+        (place / "kept").rename(place / FIRST)
+        assert after_a_crash(place).last.index >= 3
+
+    @pytest.mark.parametrize("fault", ["stop_at", "fail_at"])
+    def test_a_power_cut_at_any_step_of_a_rewrite_loses_no_acknowledged_write(self, fault: str) -> None:
+        for step in count():
+            for keep in (nothing, everything, *(some(random.Random(seed)) for seed in range(5))):
+                files = FaultyFiles()
+                storage = with_entries(open_log(PATH, files), 3)
+                copy = files.open(files.open_directory(PATH), "copy", os.O_CREAT)
+                files.write(copy, bytes(files.cached_names[FIRST].cache), 0)
+                files.rename(0, "copy", FIRST)
+                files.sync(copy)
+                files.sync(files.open_directory(PATH))
+                setattr(files, fault, len(files.calls) + step)
+                acknowledged = 3
+                with suppress(MachineStopped, StorageFailed, LogDamaged):
+                    storage.write([append(command(1, 4))])
+                    acknowledged = 4
+                files.power_cut(keep)
+                assert open_log(PATH, files).recovered.last.index >= acknowledged
+                assert not any(name.endswith(".new") for name in files.cached_names)
+            if acknowledged == 4:
+                break
+
+    def test_a_full_disk_has_its_reserve_for_the_rewrite(self) -> None:
+        files = FaultyFiles()
+        files.limit(1 << 30)
+        storage = with_entries(open_log(PATH, files), 3)
+        storage.measure()
+        files.fill()
+        files.unlink(0, FIRST)
+        storage.write([append(command(1, 4))])
+        files.power_cut(nothing)
+        assert open_log(PATH, files).recovered.last.index == 4
+
+    def test_a_check_that_the_disk_rejects_acknowledges_nothing(self) -> None:
+        files = FaultyFiles()
+        storage = with_entries(open_log(PATH, files), 3)
+        files.fail_read_at = files.read_calls
+        with pytest.raises(StorageFailed, match=os.strerror(errno.EIO)):
+            storage.write([append(command(1, 4))])
+
+
+class TestEarlierSegments:
+    @pytest.mark.parametrize("change", [replace_by_older_copy, rename, truncate, empty, delete])
+    @pytest.mark.parametrize("position", [0, 3, -2])
+    def test_a_loss_is_reported_until_a_snapshot_makes_up_for_it(
+        self, place: Path, change: Change, position: int
+    ) -> None:
+        with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
+            file = sorted(place.glob("*.seg"))[position]
+            change(file)
+            assert storage.missing_files(LogIndex(0)) == [file.name]
+            take_snapshot(storage, 1, 5)
+            assert storage.missing_files(LogIndex(5)) == []
+        for index in (5, 6):
+            with closing(open_log(place)) as storage:
+                assert (storage.recovered.last.index, storage.recovered.hard_state) == (index, vote(1, OTHER))
+                assert storage.missing_files(LogIndex(5)) == []
+                storage.write([append(command(1, index + 1))])
+
+    def test_a_truncation_that_no_snapshot_covers_is_damage(self, place: Path) -> None:
+        with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
+            take_snapshot(storage, 1, 3)
+        truncate(sorted(place.glob("*.seg"))[-2])
+        with pytest.raises(LogDamaged):
+            open_log(place)
+
+
+class TestSnapshots:
+    @pytest.mark.parametrize("index", [4, 3], ids=["empty", "three chunks"])
+    def test_every_other_size_than_the_written_one_is_noticed(self, place: Path, index: int) -> None:
+        with closing(with_entries(open_log(place), 4)) as storage:
+            take_snapshot(storage, 1, index)
+            (file,) = place.glob("*.snap")
+            data = file.read_bytes()
+            with closing(storage.open_snapshot(LogIndex(index))) as reader:
+                reader.check_size()
+            for content in (*(data[:size] for size in range(len(data))), data + b"\0", data + data[-40:]):
+                file.write_bytes(content)
+                with pytest.raises(SnapshotDamaged), closing(storage.open_snapshot(LogIndex(index))) as reader:
+                    reader.check_size()
+
+    def test_a_compaction_keeps_the_log_if_the_snapshot_is_cut_short(self, place: Path) -> None:
+        with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
+            take_snapshot(storage, 1, 5, bytes(10_000))
+            truncate(*place.glob("*.snap"))
+            storage.compact(LogIndex(5))
+        assert len(after_a_crash(place).entries) == 5
+
+    @any_change
+    @pytest.mark.parametrize("when", ["between chunks", "before the sync"])
+    def test_an_unfinished_file_that_was_changed_gets_no_name(self, place: Path, change: Change, when: str) -> None:
+        files = HookedFiles()
+        with closing(with_entries(open_log(place, files), 3)) as storage:
+            sink = storage.begin_snapshot(meta(1, 3))
+            sink.write(b"state")
+            (file,) = place.glob("*.snap.new")
+            if when == "before the sync":
+                files.before_sync = lambda: change(file)
+            else:
+                change(file)
+            with pytest.raises(SnapshotFailed):
+                sink.commit()
+        assert not list(place.glob("snap-*"))
