@@ -579,7 +579,8 @@ class Peer:
                 return DIRECTORY_GONE
             if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
                 # That snapshot needs a new entry, whose write restores the last segment. It covers the earlier ones.
-                runtime.renew_snapshot(runtime.engine.state.log.last.index)
+                if not runtime.engine.snapshots.renewal_index:  # else each check would postpone the snapshot
+                    runtime.renew_snapshot(runtime.engine.state.log.last.index)
                 return f"its data directory has lost all or a part of {', '.join(missing)}"
         except OSError as failure:
             return f"its data directory cannot be read ({failure})"

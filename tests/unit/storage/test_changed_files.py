@@ -248,8 +248,9 @@ class TestSnapshots:
             data = file.read_bytes()
             with closing(storage.open_snapshot(LogIndex(index))) as reader:
                 reader.check_size()
-            for content in (*(data[:size] for size in range(len(data))), data + b"\0", data + data[-40:]):
-                file.write_bytes(content)
+            file.write_bytes(data + data[-40:])  # the last record again, with the CRC before it
+            for size in sorted(set(range(len(data) + 41)) - {len(data)}, reverse=True):
+                os.truncate(file, size)
                 with pytest.raises(SnapshotDamaged), closing(storage.open_snapshot(LogIndex(index))) as reader:
                     reader.check_size()
 
