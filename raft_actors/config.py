@@ -108,7 +108,7 @@ class RaftConfig:
             have failed for a long time. Default: None, which means 1.5 times the state's size, and at least 1 GiB. A
             number is a fixed limit: snapshots are then at most a quarter of it apart, however large the state is.
         segment_bytes_max: Size at which a log file is closed and a new file is started. Log compaction deletes only
-            whole files. Default: 8 MiB.
+            whole files. A member keeps its newest log file in memory too. Default: 8 MiB.
         idle_mark_ms: The log records that a batch of writes was synced as part of the next batch. If no batch follows
             within this time, that record is written separately. Default: 100 ms.
         application_absent_ms_max: A leader steps down if its server process is unavailable for longer than this.

@@ -1,4 +1,4 @@
-"""A microbenchmark of the CPU time that each step of a put and a get takes, without Ray, network or disk.
+"""A microbenchmark of the CPU time that each step of a put and a get takes, without Ray, network or syncs.
 
 `run_micro` runs this file as a script, with the package of each checkout in alternation, because the speed of a shared
 machine varies.
@@ -10,8 +10,11 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +23,9 @@ from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.watch import WatchCall, encode_call, topic_of
 from raft_actors.kv.server.change_log import Watchers
 from raft_actors.kv.server.machine import KVMachine
+from raft_actors.storage.files import Files
+from tests.support.storage.directories import open_at
+from tests.support.storage.logs import append, command
 
 COUNT: Final = 1_000
 """Operations in one round; the commands of a batch."""
@@ -51,7 +57,28 @@ def measure() -> dict[str, float]:
     costs_us = {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
     for name, batch_count in (("alone", 1), ("in a batch of 100", 100)):
         costs_us[f"put: match it with {WATCHERS} idle watchers, {name}"] = _matching_us(commands, batch_count)
+    costs_us["put: write it to the log alone, without the sync"] = _logging_us()
     return costs_us
+
+
+class _FilesWithoutSync(Files):
+    def sync_data(self, descriptor: int) -> None:
+        pass
+
+
+def _logging_us() -> float:
+    """One write group, with the checks of the files that follow each sync."""
+    indexes = count(1)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        closing(open_at(Path(folder, "member"), files=_FilesWithoutSync(), allow=True)) as storage,
+    ):
+
+        def write_groups() -> None:
+            for _ in range(COUNT):
+                storage.write([append(command(1, next(indexes), len(VALUE)))])
+
+        return min(_cost_us(write_groups) for _ in range(ROUNDS))
 
 
 def _matching_us(commands: Sequence[bytes], batch_count: int) -> float:
