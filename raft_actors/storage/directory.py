@@ -82,6 +82,8 @@ class DataDirectory:
     files: Files
     path: str
     descriptor: int
+    inode: tuple[int, int]
+    """The directory's `FileStatus.identity`."""
     lock: int
     """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
@@ -137,7 +139,7 @@ class DataDirectory:
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""
         try:
-            return self.files.lstat(self.path).identity == self.files.fstat(self.descriptor).identity
+            return self.files.lstat(self.path).identity == self.inode
         except FileNotFoundError:
             return False
 
@@ -171,6 +173,7 @@ def open_data_directory(
                     "neither resume nor recover it: shut the store down, and start it with that storage=...",
                     path=path,
                 )
+            inode = files.fstat(descriptor).identity
             # A foreign directory is not even locked.
             if read_identity(files, descriptor, path, group, member_id) is None:
                 _check_unclaimed(files, descriptor, path)
@@ -193,6 +196,7 @@ def open_data_directory(
             files=files,
             path=path,
             descriptor=descriptor,
+            inode=inode,
             lock=lock,
             identity=identity,
             reserve=Reserve(files, descriptor),

@@ -178,9 +178,9 @@ def encode_frame(kind: int, at: EntryId, body: bytes, chain: int) -> tuple[bytes
     return head + body + tail, crc
 
 
-def decode_crc(tail: bytes) -> int:
-    """Returns the CRC that a record's last `CRC_BYTES` hold."""
-    return int.from_bytes(tail, "little")
+def last_crc(data: bytes) -> int:
+    """Returns the CRC of the record with which these bytes end."""
+    return int.from_bytes(data[-CRC_BYTES:], "little")
 
 
 def read_length(head: bytes) -> int | None:

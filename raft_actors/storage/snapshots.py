@@ -52,11 +52,11 @@ from raft_actors.storage.records import (
     SNAPSHOT_HEADER,
     Identity,
     RecordFrame,
-    decode_crc,
     enclose,
     encode_frame,
     encode_name,
     foreign,
+    last_crc,
     read_frame,
     read_length,
     read_name,
@@ -387,7 +387,7 @@ class SnapshotRecords:
         header_end = (self._header_frame or self.header()).end_offset
         at = self._size - FRAME_BYTES - _END.size
         if at >= header_end:
-            chain = decode_crc(read_all(self._files, self._descriptor, CRC_BYTES, at - CRC_BYTES))
+            chain = last_crc(read_all(self._files, self._descriptor, CRC_BYTES, at - CRC_BYTES))
             data = read_all(self._files, self._descriptor, self._size - at, at)
             end = read_frame(data, 0, len(data), chain)
             if end is not None and end.kind == SNAPSHOT_END:

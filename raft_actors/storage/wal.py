@@ -101,11 +101,11 @@ from raft_actors.storage.records import (
     CRC_BYTES,
     Position,
     SegmentHeader,
-    decode_crc,
     encode_group,
     encode_identity,
     encode_mark,
     encode_segment_header,
+    last_crc,
 )
 from raft_actors.storage.recovery import LogFile, RecoveredLog, first_needed, recover, segment_name
 from raft_actors.storage.reserve import reserve_of
@@ -137,6 +137,8 @@ class FileStorage:
         self._writer: SnapshotWriter | None = None
         """The most recent snapshot writer; only the snapshot thread and `close` use it."""
         self._descriptor: int | None = None
+        self._inode: tuple[int, int] | None = None
+        """The descriptor's `FileStatus.identity`, once it was needed."""
         self._written: list[bytes] = []
         """All bytes of the current segment, in case it has to be rewritten."""
         self._identity_record = encode_identity(directory.identity)
@@ -435,7 +437,7 @@ class FileStorage:
         self._marked, self._has_groups = False, False
 
     def _close_segment(self) -> None:
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor, self._descriptor, self._inode = self._descriptor, None, None
         if descriptor is not None:
             self._files.close(descriptor)
 
@@ -519,10 +521,11 @@ class FileStorage:
             named = self._files.stat(self._directory.descriptor, segment_name(self._end.segment))
         except FileNotFoundError:
             return False
-        if named.identity != self._files.fstat(self._descriptor).identity or named.size != self._end.offset:
+        self._inode = self._inode or self._files.fstat(self._descriptor).identity
+        if named.identity != self._inode or named.size != self._end.offset:
             return False
         crc = read_all(self._files, self._descriptor, CRC_BYTES, checked.offset - CRC_BYTES)
-        return decode_crc(crc) == checked.chain
+        return last_crc(crc) == checked.chain
 
     def _rewrite(self, name: str, parts: Sequence[bytes]) -> None:
         """Does nothing if the whole directory was taken away, which `write` reports."""
