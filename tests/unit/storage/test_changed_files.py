@@ -58,7 +58,8 @@ def with_entries(storage: FileStorage, last_index: int) -> FileStorage:
 
 def after_a_crash(directory: Path) -> Recovered:
     """Starts on a copy of the directory, so that the open storage has no chance to repair anything."""
-    with closing(open_log(shutil.copytree(directory, directory.with_name("crashed")))) as storage:
+    copy = shutil.copytree(directory, directory.with_name("crashed"), symlinks=True)
+    with closing(open_log(copy)) as storage:
         return storage.recovered
 
 
