@@ -21,8 +21,8 @@ import errno
 import os.path
 import stat
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
@@ -82,6 +82,8 @@ class DataDirectory:
     files: Files
     path: str
     descriptor: int
+    inode: tuple[int, int]
+    """The directory's `FileStatus.identity`."""
     lock: int
     """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
@@ -111,10 +113,33 @@ class DataDirectory:
         """Writes all of `data` without a sync, from the reserve if the disk is full. Raises OSError."""
         self.reserve.retry_if_full(lambda: write_all(self.files, descriptor, data, offset), len(data))
 
+    def replace(self, name: str, parts: Iterable[bytes]) -> int:
+        """Replaces or creates a file, durably and atomically, and returns its descriptor. Raises OSError."""
+        temporary = name + UNFINISHED_SUFFIX
+        with suppress(FileNotFoundError):
+            self.files.unlink(self.descriptor, temporary)
+        with self.naming, ExitStack() as undo:
+            descriptor = self.create(temporary)
+            undo.callback(self.files.close, descriptor)
+            self.write(descriptor, b"".join(parts), 0)
+            self.files.sync(descriptor)
+            self.files.rename(self.descriptor, temporary, name)
+            self.files.sync(self.descriptor)
+            undo.pop_all()
+        return descriptor
+
+    def holds(self, name: str, size: int) -> bool:
+        """Whether a regular file of at least `size` bytes has this name. Raises OSError."""
+        try:
+            status = self.files.stat(self.descriptor, name)
+        except FileNotFoundError:
+            return False
+        return stat.S_ISREG(status.mode) and status.size >= size
+
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""
         try:
-            return self.files.lstat(self.path).identity == self.files.fstat(self.descriptor).identity
+            return self.files.lstat(self.path).identity == self.inode
         except FileNotFoundError:
             return False
 
@@ -148,6 +173,7 @@ def open_data_directory(
                     "neither resume nor recover it: shut the store down, and start it with that storage=...",
                     path=path,
                 )
+            inode = files.fstat(descriptor).identity
             # A foreign directory is not even locked.
             if read_identity(files, descriptor, path, group, member_id) is None:
                 _check_unclaimed(files, descriptor, path)
@@ -170,6 +196,7 @@ def open_data_directory(
             files=files,
             path=path,
             descriptor=descriptor,
+            inode=inode,
             lock=lock,
             identity=identity,
             reserve=Reserve(files, descriptor),
