@@ -288,7 +288,7 @@ class Chaos:
             wait_until_whole(backend, setup.members)
 
     def _play(self, listed: Sequence[Entry], backend: Backend, checks: Sequence[Callable[[], None]]) -> None:
-        backend.inject.play(listed)
+        backend.inject._play_random(listed)
         began_s = backend.now_s()
         try:
             while (left_s := round(began_s + self.seconds - backend.now_s(), 3)) > 0:

@@ -416,8 +416,12 @@ class Faults(RuleBuilder[str | None], Closing):
         """Starts a list of faults, and returns at once. `heal` stops the list.
 
         The injector plays the list, so the faults begin and end even if this process dies. A role is resolved when its
-        fault begins. A fault is skipped if its role is vacant then, or if the injector rejects it. `check` ignores
-        these faults, and `faults` lists those that began.
+        fault begins. An entry is skipped, with a warning in the log, if its role is vacant then or the injector rejects
+        it. `faults` lists those that began, and `check` raises if none did.
+
+        Each entry lasts for its length. Of the running entries with one scope, the newest is in force, and the one
+        before it returns when it ends. For "pause" and "slow", the scope is the process. Nothing returns after `heal`,
+        `remove`, `resume`, `end_slow` or a kill of the process, or once your own fault has taken the scope.
 
         A list means the same faults in a simulation and on Ray. But real timing differs, so it need not cause the same
         failure.
@@ -436,6 +440,10 @@ class Faults(RuleBuilder[str | None], Closing):
         """
         self._ask("play", read_list(faults))
 
+    def _play_random(self, faults: Sequence[Sequence[Any]]) -> None:
+        """Plays a list of random_lists.py. Its entries may miss, so it causes no warning, and `check` ignores it."""
+        self._ask("play", read_list(faults), True)
+
     # -- the run ------------------------------------------------------------------------------------------------------
 
     def faults(self) -> list[dict[str, Any]]:
@@ -443,15 +451,20 @@ class Faults(RuleBuilder[str | None], Closing):
         return list(self._ask("faults"))
 
     def check(self) -> None:
-        """Raises `FaultFailed` if a fault definitely had no effect, in which case the run proves nothing."""
-        ineffective = self._ask("ineffective")
+        """Raises `FaultFailed` if a fault definitely had no effect, in which case the run proves nothing.
+
+        A list of `play` is judged as a whole. It fails if it names a member or a label that never existed, or if none
+        of its faults has begun. Otherwise a vacant role, an idle client or a drop that hit nothing is no error.
+        """
+        ineffective, flaws = self._ask("ineffective"), self._ask("flaws_of_lists")
         if ineffective:
             listed = "; ".join(f"{row['fault_id']} {row['kind']} {row['target']}" for row in ineffective)
-            raise FaultFailed(
+            flaws.append(
                 f"{listed}: these faults had no effect, so the run proves nothing: check their targets, and that "
-                "messages or writes reach them while they are active",
-                faults=ineffective,
+                "messages or writes reach them while they are active"
             )
+        if flaws:
+            raise FaultFailed("\n".join(flaws), faults=ineffective)
 
     def subscribers(self) -> list[Node]:
         """Returns the nodes that currently receive the injector's rules: members, whatever their role, and connected

@@ -2,20 +2,37 @@
 
 The list is plain data. For example, `(0.5, 7, "isolate", "ann", {"held": True})` stands for the call
 `isolate("ann", held=True)`, half a second after `play`, and for the end of that fault seven seconds later.
+
+An injector skips an entry that it cannot begin, such as a kill of the leader during an election. `PlayedLists` keeps
+that from going unnoticed: it warns of each skipped entry, and tells `Faults.check` which lists prove nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from raft_actors.checks import DURATION, checked
 from raft_actors.errors import ConfigError, FaultFailed
+from raft_actors.faults.fault_log import FAULTS_MAX
 from raft_actors.faults.model.plan import RuleBuilder
-from raft_actors.faults.model.rules import ROLES, Node, Rule, check_node, check_rule, nodes_of, plain, with_members
+from raft_actors.faults.model.rules import (
+    ROLES,
+    Node,
+    Rule,
+    check_node,
+    check_rule,
+    member_of_node,
+    nodes_of,
+    plain,
+    with_members,
+)
 from raft_actors.faults.validation import MILLISECONDS, check_kill, check_scope, process_names
 
+LOG: Final = logging.getLogger("raft_actors.faults")
 WAITING_MAX: Final = 10_000
 """The maximum number of faults from `Faults.play` that may be scheduled or active at a time."""
 EXAMPLE: Final = '(0.5, 7, "isolate", "leader", {"held": True})'
@@ -134,6 +151,71 @@ def _read_entry(entry: Sequence[Any]) -> ListedFault:
     if not (fault.rules or fault.nodes):
         raise ValueError(f"{call.method} injects nothing with these arguments: pass others, or leave the entry out")
     return fault
+
+
+@dataclass(slots=True, kw_only=True)
+class PlayedList:
+    """What has come of one call of `play`."""
+
+    group: str
+    name: str
+    nodes: tuple[Node, ...]
+    """The members, servers and labels that the entries name."""
+    is_random: bool
+    """Whether `explore` or `bench --chaos` drew the list. Such a list is expected to miss at times."""
+    has_begun: bool = False
+    first_rejection: str | None = None
+
+    @contextmanager
+    def skipping(self, entry: ListedFault) -> Iterator[None]:
+        """Reports a rejection in the block, instead of raising it."""
+        try:
+            yield
+        except (FaultFailed, ConfigError) as rejection:
+            self.first_rejection = self.first_rejection or str(rejection)
+            level = logging.INFO if self.is_random else logging.WARNING
+            LOG.log(
+                level, "store=%s skipped the listed %s at %g s: %s", self.group, entry.method, entry.start_s, rejection
+            )
+
+
+class PlayedLists:
+    """The lists of one injector that `Faults.check` judges."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._judged: list[PlayedList] = []
+
+    def add(self, faults: Sequence[ListedFault], is_random: bool) -> PlayedList:
+        """Raises `ConfigError` if there are too many lists."""
+        if len(self._judged) >= FAULTS_MAX:
+            raise ConfigError(f"the limit of {FAULTS_MAX} lists in one run is reached: start a new store to play more")
+        nodes = dict.fromkeys(node for fault in faults for node in fault.targets if node not in ROLES)
+        name = f"played list {len(self._judged) + 1}"
+        played = PlayedList(group=self._group, name=name, nodes=tuple(nodes), is_random=is_random)
+        if faults and not is_random:
+            self._judged.append(played)
+        return played
+
+    def nodes(self) -> set[Node]:
+        return {node for played in self._judged for node in played.nodes}
+
+    def flaws(self, unknown: Collection[Node]) -> list[str]:
+        """Returns a sentence for each reason why a list proves nothing. The `unknown` nodes have never existed."""
+        found = []
+        for played in self._judged:
+            if missing := [node for node in played.nodes if node in unknown]:
+                found += [_never_existed(played, node) for node in missing]
+            elif not played.has_begun:
+                cause = played.first_rejection or "let its first start pass before you call heal() or check()"
+                found.append(f"no fault of {played.name} has begun, so the run proves nothing: {cause}")
+        return found
+
+
+def _never_existed(played: PlayedList, node: Node) -> str:
+    if isinstance(member := member_of_node(node), int):
+        return f"{played.name} names member {member}, which never existed: pass a member's number; the first is 0"
+    return f"{played.name} names {node!r}, and no client had that label: correct it, or connect with label={node!r}"
 
 
 def require_capacity(waiting: int) -> None:

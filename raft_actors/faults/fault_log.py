@@ -7,6 +7,12 @@ such as "drop 10 % of the requests from 0 to 1". The log's open faults list exac
     drop(request=0.6)                f1 ends; f2 *continues* f1 with the rule for replies; f3 begins
     remove("f1")                     f2 ends
 
+A fault that a list began is *played*, and lasts for its entry's length. So if one played fault replaces a rule of
+another, that rule is only *suspended*:
+
+    (0, 20, "delay", (5, 5))         at 0 s, f1 begins
+    (5, 1, "delay", (90, 90))        at 5 s, f1 ends and f2 begins; at 6 s, f2 ends and f3 continues f1
+
 A fault that does nothing lets a test pass without testing anything. So each process reports how many messages each rule
 has *reached* and *touched* (model/plan.py). A fault took effect if each of its rules touched a message; it definitely
 did not if a rule reached `CALLS_ENOUGH` messages and touched none, and chance cannot explain that. Nor did a fault that
@@ -19,14 +25,15 @@ Any other fault of a process, disk or node is judged by what was observed afterw
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from raft_actors.errors import ConfigError, FaultFailed
-from raft_actors.faults.model.plan import Plan, RuleCounts
+from raft_actors.faults.model.plan import RULES_MAX, Plan, RuleCounts
 from raft_actors.faults.model.rules import (
     Message,
     Node,
@@ -41,6 +48,7 @@ from raft_actors.faults.model.rules import (
 )
 from raft_actors.faults.model.transit import Report
 
+LOG: Final = logging.getLogger("raft_actors.faults")
 CALLS_ENOUGH: Final = 200
 """A rule that touches none of this many messages that it has reached is ineffective."""
 EXPECTED_ENOUGH: Final = 20
@@ -107,7 +115,7 @@ class Fault:
     ended_ns: int | None = None
     rules: tuple[Rule, ...] = ()
     continues: str | None = None
-    """The id of the original fault, if this is its rest after some of its rules were replaced."""
+    """The id of the original fault, if this is its rest after some of its rules were replaced, or its return."""
     offered: int = 0
     """Messages that the rules have reached, summed over the rules."""
     touched: int = 0
@@ -116,8 +124,17 @@ class Fault:
     """None if unknown: the rules have reached too few messages, or ask for nothing."""
     unseen_clients: frozenset[Node] = frozenset()
     """Labels, probably misspelt, that are the only reason why `took_effect` is False."""
-    is_played: bool = False
-    """Whether a list of `Faults.play` began the fault. A list is written blindly, so its faults may have no effect."""
+    length_s: float | None = None
+    """The length of the list's entry that began the fault; None for a caller's own fault."""
+
+    @property
+    def is_played(self) -> bool:
+        return self.length_s is not None
+
+    @property
+    def number(self) -> int:
+        """The fault's position in its injector's log, from 1."""
+        return int(self.fault_id.removeprefix("f").rpartition(".")[2])
 
     @property
     def first_id(self) -> str:
@@ -145,19 +162,29 @@ class Fault:
         }
 
 
-_played: Final[ContextVar[list[Fault] | None]] = ContextVar("played", default=None)
+class _Playing(NamedTuple):
+    length_s: float
+    begun: list[Fault]
+
+
+_playing: Final[ContextVar[_Playing | None]] = ContextVar("playing", default=None)
 
 
 @contextmanager
-def playing() -> Iterator[list[Fault]]:
+def playing(length_s: float) -> Iterator[list[Fault]]:
     """Marks the faults that begin in the block as played, and collects them. Other tasks' faults are not affected."""
     begun: list[Fault] = []
-    token = _played.set(begun)
+    token = _playing.set(_Playing(length_s, begun))
     try:
         yield begun
     finally:
-        _played.reset(token)
-        begun[:] = [fault for fault in begun if fault.continues is None]  # the rest of another fault is not ours
+        _playing.reset(token)
+
+
+def played_length_s() -> float | None:
+    """Returns the length of the entry that is beginning; None outside `playing`."""
+    entry = _playing.get()
+    return None if entry is None else entry.length_s
 
 
 @dataclass(slots=True)
@@ -191,6 +218,8 @@ class FaultLog:
         self._by_id: dict[str, Fault] = {}
         self._open: dict[str, Fault] = {}
         """By id: the faults whose rules are in force."""
+        self._suspended: list[tuple[Rule, Fault]] = []
+        """The suspended rules, each with its original fault. The newest fault comes last."""
         self.totals = Totals()
         self._evidence: dict[str, _Evidence] = {}
         """By rule id, for the rules that ask for something."""
@@ -198,23 +227,28 @@ class FaultLog:
         self._networks: dict[str, list[tuple[Rule, ...]]] = {}
         """By name: the different networks that were given this name."""
 
-    def begin(self, kind: str, target: str, params: Mapping[str, object], now_ns: int) -> Fault:
+    def begin(
+        self, kind: str, target: str, params: Mapping[str, object], now_ns: int, *, continues: Fault | None = None
+    ) -> Fault:
         self._require_capacity(1)
         fault_id = f"{self._prefix}{len(self.faults) + 1}"
         fault = Fault(fault_id=fault_id, kind=kind, target=target, params=dict(params), began_ns=now_ns)
         self.faults.append(fault)
         self._by_id[fault_id] = fault
-        if (begun := _played.get()) is not None:
-            fault.is_played = True
-            begun.append(fault)
+        if continues is not None:
+            fault.continues, fault.length_s = continues.first_id, continues.length_s
+        elif (entry := _playing.get()) is not None:
+            fault.length_s = entry.length_s
+            entry.begun.append(fault)
         return fault
 
     def rows(self) -> list[dict[str, object]]:
         return [fault.row() for fault in self.faults]
 
     def ineffective(self) -> list[Fault]:
-        """Faults that had no effect: a run with one of them shows nothing. Played faults are left out."""
-        return [each for each in self.faults if each.took_effect is False and not self._by_id[each.first_id].is_played]
+        """Faults that had no effect: a run with one of them shows nothing. Played faults are left out, because a
+        list cannot know which clients are busy at its times. `PlayedLists` judges the lists."""
+        return [each for each in self.faults if each.took_effect is False and not each.is_played]
 
     def _require_capacity(self, count: int) -> None:
         if len(self.faults) + count > FAULTS_MAX:
@@ -234,24 +268,80 @@ class FaultLog:
         split_count = sum(bool(rest) for _, rest in self._outdated(kept))
         self._require_capacity(split_count + bool(rules))
         rules = self._with_unique_name(rules)
+        before = plan.rules
         plan.set_rules([*kept, *rules])
+        if played_length_s() is not None:
+            self._suspend([rule for rule in before if rule not in kept])
+        else:
+            self._suspended = [] if instead else [each for each in self._suspended if each[0].profile != word]
+            self._forget_suspended(rules)
         self.update(kept, now_ns)
         return self._begin_rules(word, rules, now_ns) if rules else None
 
-    def rules_of(self, fault_id: str) -> list[Rule]:
-        """Returns the fault's rules that are still in force. Raises `FaultFailed` if there was no such fault."""
+    def remove(self, plan: Plan, fault_id: str) -> None:
+        """Removes the fault's rules from the plan, and nothing returns in their place. `update` must follow.
+
+        Raises `FaultFailed` if there was no such fault.
+        """
+        self._forget_suspended(self._withdraw(plan, fault_id))
+
+    def end_played(self, plan: Plan, fault: Fault, now_ns: int) -> None:
+        """Removes the rules of an entry that is over. In the same step, the newest suspended rules of their scopes
+        return. `update` must follow."""
+        removed = self._withdraw(plan, fault.fault_id)
+        waiting = [each for each in self._suspended if any(_replaces(rule, each[0]) for rule in removed)]
+        while waiting:
+            newest = waiting[-1][1]
+            rules = [rule for rule, owner in waiting if owner is newest]
+            self._reinstate(plan, newest, rules, now_ns)
+            waiting = [each for each in waiting if not any(_replaces(rule, each[0]) for rule in rules)]
+
+    def _withdraw(self, plan: Plan, fault_id: str) -> list[Rule]:
+        """Removes the fault's rules, suspended or in force. Returns those that were in force."""
         if (named := self._by_id.get(str(fault_id))) is None:
             raise FaultFailed(
                 f"there was no fault {fault_id!r}, so nothing was removed: pass an id that adding a fault returned"
             )
-        return [rule for fault in self._open.values() if fault.first_id == named.first_id for rule in fault.rules]
+        self._suspended = [each for each in self._suspended if each[1].fault_id != named.first_id]
+        removed = self._rules_in_force(plan, named)
+        plan.remove(*removed)
+        return removed
+
+    def _rules_in_force(self, plan: Plan, fault: Fault) -> list[Rule]:
+        rows = [each for each in self._open.values() if each.first_id == fault.first_id]
+        rule_ids = {rule.rule_id for each in rows for rule in each.rules}
+        return [rule for rule in plan.rules if rule.rule_id in rule_ids]
+
+    def _suspend(self, replaced: Sequence[Rule]) -> None:
+        played = [fault for fault in self._open.values() if fault.is_played]
+        owners = {rule.rule_id: self._by_id[fault.first_id] for fault in played for rule in fault.rules}
+        self._suspended += [(rule, owners[rule.rule_id]) for rule in replaced if rule.rule_id in owners]
+        self._suspended.sort(key=lambda each: each[1].number)
+
+    def _forget_suspended(self, rules: Sequence[Rule]) -> None:
+        """Forgets the suspended rules with the scopes of these."""
+        self._suspended = [each for each in self._suspended if not any(_replaces(rule, each[0]) for rule in rules)]
+
+    def _reinstate(self, plan: Plan, fault: Fault, rules: Sequence[Rule], now_ns: int) -> None:
+        """Puts the fault's suspended rules in force. One new row has them, and any rules that the fault has kept."""
+        if len(plan.rules) + len(rules) > RULES_MAX or len(self.faults) >= FAULTS_MAX:
+            LOG.warning("the played fault %s does not return, because there are too many faults", fault.fault_id)
+            return
+        self._suspended = [(rule, owner) for rule, owner in self._suspended if not (owner is fault and rule in rules)]
+        # A process drops its counts of a rule that is gone, so a rule that returns needs a new id.
+        renewed = [replace(rule, rule_id=next(self._rule_ids)) for rule in rules]
+        kept = self._rules_in_force(plan, fault)
+        self.update([rule for rule in plan.rules if rule not in kept], now_ns)
+        plan.set_rules([*plan.rules, *renewed])
+        order = {rule: position for position, rule in enumerate(fault.rules)}
+        self._begin_rules(fault.kind, sorted([*kept, *renewed], key=order.__getitem__), now_ns, continues=fault)
 
     def update(self, in_force: Iterable[Rule], now_ns: int) -> None:
         """Ends each fault that has lost a rule. A new fault continues it with the rest of its rules, if any."""
         for fault, rest in list(self._outdated(in_force)):
             self._open.pop(fault.fault_id).ended_ns = now_ns
             if rest:
-                self._begin_rules(fault.kind, rest, now_ns).continues = fault.first_id
+                self._begin_rules(fault.kind, rest, now_ns, continues=fault)
 
     def _outdated(self, in_force: Iterable[Rule]) -> Iterator[tuple[Fault, list[Rule]]]:
         """Yields the open faults that have lost a rule, each with its remaining rules."""
@@ -261,9 +351,10 @@ class FaultLog:
             if len(rest) < len(fault.rules):
                 yield fault, rest
 
-    def _begin_rules(self, kind: str, rules: Sequence[Rule], now_ns: int) -> Fault:
+    def _begin_rules(self, kind: str, rules: Sequence[Rule], now_ns: int, *, continues: Fault | None = None) -> Fault:
         roles = role_params(node for rule in rules for node in nodes_of(rule))
-        fault = self.begin(kind, _target_of(rules[0]), {"rules": [rule.row() for rule in rules], **roles}, now_ns)
+        params = {"rules": [rule.row() for rule in rules], **roles}
+        fault = self.begin(kind, _target_of(rules[0]), params, now_ns, continues=continues)
         fault.rules = tuple(rules)
         self._open[fault.fault_id] = fault
         for rule in rules:
@@ -323,6 +414,11 @@ def kept_rules(plan: Plan, word: str, rules: Sequence[Rule], *, instead: bool) -
     except ValueError as invalid:  # the plan belongs to the pure core, which does not import the error tree
         raise ConfigError(str(invalid)) from None
     return trial.rules[: len(trial.rules) - len(rules)]
+
+
+def _replaces(new: Rule, old: Rule) -> bool:
+    """Whether both rules cannot be in force for different faults. A profile, such as a network, is replaced whole."""
+    return new.same_scope(old) or (new.profile != "" and new.profile == old.profile)
 
 
 def _since(before: RuleCounts, now: RuleCounts) -> Iterator[tuple[str, tuple[int, int]]]:

@@ -38,7 +38,7 @@ from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
-from raft_actors.faults.fault_lists import ListedFault, require_capacity
+from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, require_capacity
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
@@ -96,6 +96,9 @@ class FaultInjector:
         """When the latest distribution of the rules began."""
         self._listed: dict[asyncio.Task[None], asyncio.Event] = {}
         """A task for each listed fault that has not ended, with the event that stops its list."""
+        self._beginning: set[asyncio.Task[None]] = set()
+        """A task for each listed fault that is being injected."""
+        self._lists = PlayedLists(group)
 
     # -- drops, delays and partitions ----------------------------------------------------------------------------------
 
@@ -129,9 +132,12 @@ class FaultInjector:
         """Raises `FaultFailed` for rules that no message can meet."""
         for rule in rules:
             check_scope(rule)
-            for node in dict.fromkeys(nodes_of(rule)):
-                if not await self._may_exist(node):
-                    raise unknown_node(node, self._group, self._subscribers.members)
+            await self._check_nodes(*nodes_of(rule))
+
+    async def _check_nodes(self, *nodes: Node) -> None:
+        for node in dict.fromkeys(nodes):
+            if not await self._may_exist(node):
+                raise unknown_node(node, self._group, self._subscribers.members)
 
     async def _may_exist(self, node: Node) -> bool:
         """Whether the node is known, or belongs to a member that has not subscribed yet."""
@@ -153,7 +159,7 @@ class FaultInjector:
         Raises:
             FaultFailed: There was no such fault.
         """
-        self._plan.remove(*self._fault_log.rules_of(fault_id))
+        self._fault_log.remove(self._plan, fault_id)
         await self._distribute_rules()
 
     async def _distribute_rules(self) -> None:
@@ -209,53 +215,68 @@ class FaultInjector:
 
     # -- lists of faults -----------------------------------------------------------------------------------------------
 
-    async def play(self, faults: Sequence[Any]) -> None:
+    async def play(self, faults: Sequence[Any], is_random: bool = False) -> None:
         """Starts a list of faults.
 
         Args:
             faults: The list, as `read_list` returns it.
+            is_random: Whether the list was drawn at random. Then it causes no warning, and `check` ignores it.
         """
         require_capacity(len(self._listed) + len(faults))
+        played = self._lists.add(faults, is_random)
         began_s, stopped = monotonic(), asyncio.Event()
         for fault in faults:
-            task = asyncio.create_task(self._play_fault(fault, began_s, stopped))
+            task = asyncio.create_task(self._play_fault(played, fault, began_s, stopped))
             self._listed[task] = stopped
             task.add_done_callback(self._listed.pop)
 
-    async def _play_fault(self, listed: ListedFault, began_s: float, stopped: asyncio.Event) -> None:
+    async def _play_fault(
+        self, played: PlayedList, listed: ListedFault, began_s: float, stopped: asyncio.Event
+    ) -> None:
         """Is never cancelled, because that could leave a fault half injected."""
         await _wait(stopped, began_s + listed.start_s - monotonic())
-        with playing() as begun:
+        with playing(listed.length_s) as begun:
+            self._beginning.add(beginning := asyncio.create_task(self._begin_listed(played, listed, stopped)))
+            beginning.add_done_callback(self._beginning.discard)
             try:
-                await self._begin_listed(listed, stopped)
-            except (FaultFailed, ConfigError) as rejection:
-                LOG.info("store=%s skipped a listed %s: %s", self._group, listed.method, rejection)
+                with played.skipping(listed):
+                    await beginning
             except Exception:  # what has begun must still end
                 LOG.exception("store=%s could not begin a listed %s", self._group, listed.method)
         for fault in begun:
             await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
-            await self._end_played(fault)
+            await self._end_played(fault, stopped)
 
-    async def _begin_listed(self, listed: ListedFault, stopped: asyncio.Event) -> None:
+    async def _begin_listed(self, played: PlayedList, listed: ListedFault, stopped: asyncio.Event) -> None:
         members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
         if stopped.is_set():
             return
         fault = listed.resolved(members)
         if fault.rules:
             await self.add(fault.method, fault.rules)
-        actions = (self.do(fault.action, node, *fault.arguments) for node in fault.nodes)
-        for outcome in await asyncio.gather(*actions, return_exceptions=True):
+            played.has_begun = True
+
+        async def hit(node: Node) -> None:
+            with played.skipping(listed):
+                await self._check_nodes(node)
+                await self.do(fault.action, node, *fault.arguments)
+                played.has_begun = True
+
+        for outcome in await asyncio.gather(*map(hit, fault.nodes), return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def _end_played(self, fault: Fault) -> None:
+    async def _end_played(self, fault: Fault, stopped: asyncio.Event) -> None:
         try:
-            if fault.rules:
+            if not fault.rules:
+                await self.do("end_played", fault.member, fault, stopped.is_set)
+            elif stopped.is_set():
                 await self.remove(fault.fault_id)
-            elif fault.ended_ns is None:
-                await self.do("end_played", fault.member, fault)
-        except FaultFailed as failure:
-            LOG.warning("store=%s could not end the played fault %s: %s", self._group, fault.fault_id, failure)
+            else:
+                self._fault_log.end_played(self._plan, fault, now_ns())
+                await self._distribute_rules()
+        except (FaultFailed, ConfigError) as failure:
+            LOG.warning("store=%s failed at the end of the played fault %s: %s", self._group, fault.fault_id, failure)
 
     async def _stop_lists(self) -> None:
         """Returns when the faults of all lists have ended, including any that was just beginning."""
@@ -374,6 +395,17 @@ class FaultInjector:
     async def ineffective(self) -> list[dict[str, object]]:
         await self._distribute_rules()
         return [fault.row() for fault in self._fault_log.ineffective()]
+
+    async def flaws_of_lists(self) -> list[str]:
+        """Returns the reasons why played lists prove nothing, one sentence each."""
+        if self._beginning:
+            await asyncio.wait(self._beginning)
+        return self._lists.flaws([node for node in self._lists.nodes() if not await self._has_existed(node)])
+
+    async def _has_existed(self, node: Node) -> bool:
+        if isinstance(member_of_node(node), int):
+            return await self._may_exist(node)
+        return self._subscribers.may_have_seen(node)
 
     async def close(self) -> list[dict[str, object]]:
         """Ends every fault, writes all faults to the store's run if there is one, and returns their rows."""

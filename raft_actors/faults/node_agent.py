@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
 from time import monotonic_ns as now_ns
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import psutil
 import ray
@@ -61,6 +61,16 @@ GONE: Final = "gone"
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 
+class _Pause(NamedTuple):
+    """The `Undo` of a pause."""
+
+    process: psutil.Process
+    guard: psutil.Process
+
+    def __call__(self) -> None:
+        _resume(self.process, self.guard)
+
+
 class ActiveFaults:
     """Lasting faults by subject, at most one per subject. Each is undone exactly once. Thread-safe."""
 
@@ -76,13 +86,25 @@ class ActiveFaults:
         earlier fault with the same subject is undone first, so that `do` sees the healthy state."""
         with self._lock:
             self.end(subject)
-            undo = do()
-            timer = None
-            if for_s is not None:
-                timer = threading.Timer(for_s, lambda: self._expire(subject, undo))
-                timer.daemon = True
-                timer.start()
-            self._undo[subject] = undo, timer
+            self._keep(subject, do(), for_s)
+
+    def pause(self, subject: str, process: psutil.Process, for_s: float) -> None:
+        """Like `begin`, but takes an earlier pause over instead of undoing it, so that the process stays stopped."""
+        with self._lock:
+            earlier, timer = self._undo.get(subject, (None, None))
+            if isinstance(earlier, _Pause) and timer is not None:
+                self._keep(subject, _stop(process, for_s, earlier.guard), for_s)
+                timer.cancel()
+            else:
+                self.begin(subject, partial(_stop, process, for_s), for_s)
+
+    def _keep(self, subject: str, undo: Undo, for_s: float | None) -> None:
+        timer = None
+        if for_s is not None:
+            timer = threading.Timer(for_s, lambda: self._expire(subject, undo))
+            timer.daemon = True
+            timer.start()
+        self._undo[subject] = undo, timer
 
     def end(self, subject: str) -> int | None:
         """Ends the fault, and returns how many nanoseconds ago the fault ended.
@@ -166,16 +188,20 @@ class NodeAgent:
 
     def stop(self, for_s: float, *pids: int) -> int:
         """Sends SIGSTOP, for at most `for_s` seconds. Returns the nanoseconds since the first process stopped."""
-        return self._begin_run_fault(lambda process: _stop(process, for_s), for_s, pids)
+        return self._begin_run_fault(partial(self._active.pause, for_s=for_s), pids)
 
     def slow(self, for_s: float, stop_ms: int, run_ms: int, *pids: int) -> int:
         """Keeps stopping and resuming the processes, like a busy machine. Returns like `stop`, once each stops."""
-        return self._begin_run_fault(lambda process: _slow(process, for_s, stop_ms / 1000, run_ms / 1000), for_s, pids)
 
-    def _begin_run_fault(self, do: Callable[[psutil.Process], Undo], for_s: float, pids: Sequence[int]) -> int:
+        def begin(subject: str, process: psutil.Process) -> None:
+            self._active.begin(subject, partial(_slow, process, for_s, stop_ms / 1000, run_ms / 1000), for_s)
+
+        return self._begin_run_fault(begin, pids)
+
+    def _begin_run_fault(self, begin: Callable[[str, psutil.Process], None], pids: Sequence[int]) -> int:
         processes, begun_ns = [_worker(pid) for pid in pids], list[int]()
         for process in processes:
-            self._active.begin(f"run {process.pid}", partial(do, process), for_s)
+            begin(f"run {process.pid}", process)
             begun_ns.append(now_ns())
         return max(1, now_ns() - begun_ns[0])  # the injector takes 0 for a failure
 
@@ -330,10 +356,11 @@ def _lock_persister(path: str) -> Undo:
     return undo.close
 
 
-def _stop(process: psutil.Process, for_s: float) -> Undo:
+def _stop(process: psutil.Process, for_s: float, earlier_guard: psutil.Process | None = None) -> Undo:
     with _guard(for_s, f"kill -CONT {process.pid}") as guard:
+        _dismiss(earlier_guard)
         _suspend(process)
-    return lambda: _resume(process, guard)
+    return _Pause(process, guard)
 
 
 def _slow(process: psutil.Process, for_s: float, stop_s: float, run_s: float) -> Undo:

@@ -102,7 +102,7 @@ class ProcessFaults:
         """Agents by Ray node id."""
         self._mutexes: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """A lock per member, so that actions on a member run one at a time."""
-        self._lasting: LastingFaults[_Process] = LastingFaults()
+        self._lasting: LastingFaults[_Process] = LastingFaults(fault_log)
 
     async def do(self, action: str, node: Node, *arguments: Any) -> Any:
         """Runs one of `ACTIONS` on this node."""
@@ -139,8 +139,11 @@ class ProcessFaults:
 
     async def kill(self, node: Node, only: str | None, stay_down: bool) -> bool:
         check_kill(node, only, stay_down)
+        params = {"only": only, "stay_down": stay_down, **role_params([node])}
+        if stay_down and self._lasting.join_downtime(member_number(node), params, now_ns()):
+            return True
         processes = await self._processes(node, only)
-        fault = await self._begin("kill", node, processes, {"only": only, "stay_down": stay_down})
+        fault = await self._begin("kill", node, processes, params)
         if stay_down:
             await self._inject(fault, processes, "kill_and_lock", member_number(node), ends=False)
             self._lasting.keep_down(member_number(node), fault, now_ns())
@@ -220,44 +223,57 @@ class ProcessFaults:
     # -- faults with a duration ----------------------------------------------------------------------------------------
 
     async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
-        """Begins a lasting fault, one of `SUBJECTS`, after ending the processes' earlier fault of this kind.
+        """Begins a lasting fault, one of `SUBJECTS`, in place of the processes' earlier fault with this subject.
 
         The fault is noted as active before the agent is called. So if that call fails halfway, for example with only
         one of two processes stopped, `_end` finds the fault and has the agent undo it.
         """
-        subject, action = SUBJECTS[kind], AGENT_METHODS[kind]
-        self._lasting.reject_conflict(kind, process_names(node, only), now_ns())
-        processes = await self._processes(node, only if subject == "run" else "peer")
+        subject = SUBJECTS[kind]
+        names = self._lasting.admit(kind, process_names(node, only if subject == "run" else "peer"), for_s, now_ns())
+        if not names:
+            return True
+        processes = await self._find(names)
         if subject == "store":
             arguments = (await asyncio.to_thread(_store_bytes, _node_id_of(processes)),)
-        await self._end(subject, processes)
+        paused = [each for each in names if self._lasting.stays_paused(kind, each) and self._stopped(each)]
+        await self._end(subject, [each for each in names if each not in paused])
         fault = await self._begin(kind, node, processes, lasting_params(kind, for_s, only, arguments))
         self._lasting.begin(fault, processes, for_s)
-        try:
-            answer = await self._inject(fault, processes, action, for_s, *arguments, ends=False)
-        except BaseException:
-            fault.ended_ns = None  # the fault ends only when any partial effect is undone
-            with contextlib.suppress(FaultFailed):
-                await self._end(subject, processes)
-            raise
+        answer = await self._inject_lasting(fault, processes, for_s, *arguments)
         if subject == "disk":
             fault.took_effect = None  # unknown until the process tries to write
-        if subject == "run":  # a busy machine may stop the process a second late; the fault begins then
+        if subject == "run" and not paused:  # a busy machine may stop the process a second late; the fault begins then
             fault.began_ns = now_ns() - int(answer)  # the agent has returned the nanoseconds since the first stop
             self._lasting.begin(fault, processes, for_s)  # again, so that the expiry counts from there
         return True
+
+    async def _inject_lasting(self, fault: Fault, processes: Mapping[Node, _Process], *arguments: Any) -> Any:
+        try:
+            return await self._inject(fault, processes, AGENT_METHODS[fault.kind], *arguments, ends=False)
+        except BaseException:
+            fault.ended_ns = None  # the fault ends only when any partial effect is undone
+            self._lasting.end_played(fault)
+            with contextlib.suppress(FaultFailed):
+                await self._end(SUBJECTS[fault.kind], processes)
+            raise
 
     async def end_fault(self, node: Node, kind: str) -> bool:
         """Ends the node's fault of this kind. Returns whether it was still active."""
         subject = SUBJECTS[kind]
         targets = process_names(node, None if subject == "run" else "peer")
-        return await self._end(subject, [each for each in targets if self._lasting.find(kind, each) is not None])
+        return await self._end(subject, self._lasting.cancel(kind, targets))
 
-    async def end_played(self, node: Node, fault: Fault) -> None:
-        """Ends what is left of this pause, slow phase or downtime. A newer fault of the node remains."""
+    async def end_played(self, node: Node, fault: Fault, is_healed: Callable[[], bool]) -> None:
+        """Ends what is left of this pause, slow phase or downtime. A newer fault of the node remains, and an older
+        played one returns unless the lists are healed."""
         if self._lasting.down.get(member_number(node)) is fault:
             await self.restart(node)
-        await self._end("run", self._lasting.processes_of(fault))
+        await self._end("run", self._lasting.end_played(fault))
+        if not is_healed():
+            returned = self._lasting.reinstate(node, now_ns())
+            await asyncio.gather(
+                *(self._inject_lasting(each.fault, each.processes, each.for_s, *each.arguments) for each in returned)
+            )
 
     async def _end(self, subject: str, nodes: Iterable[Node]) -> bool:
         """Ends these nodes' faults with this subject. Returns whether any was still active."""
@@ -382,11 +398,11 @@ class ProcessFaults:
         return (peer_name if isinstance(node, int) else server_name)(self._group, MemberId(member_number(node)))
 
     async def _processes(self, node: Node, only: str | None) -> dict[Node, _Process]:
-        """Finds the target processes by asking their actors, or, if they are paused, from the record of the pause."""
-        found = {}
-        for each in process_names(node, only):
-            found[each] = self._stopped(each) or await self._ask_process(each)
-        return found
+        return await self._find(process_names(node, only))
+
+    async def _find(self, names: Iterable[Node]) -> dict[Node, _Process]:
+        """Finds these processes by asking their actors, or, if they are paused, from the record of the pause."""
+        return {each: self._stopped(each) or await self._ask_process(each) for each in names}
 
     async def status_of(self, node: Node) -> Any:
         """Returns the status of a peer or server, or None if it does not answer within `ASK_S`."""

@@ -10,16 +10,15 @@ its restart time has passed and no fault holds it back: neither `stay_down`, nor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, FaultFailed
-from raft_actors.faults.fault_lists import ListedFault, require_capacity
+from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, require_capacity
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.lasting import ActiveFault, LastingFaults, lasting_params
+from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Node, Rule, member_of_node, nodes_of, role_params
 from raft_actors.faults.model.transit import HeldCall, Report
 from raft_actors.faults.targets import roles_in
@@ -44,7 +43,7 @@ from raft_actors.simulation.world import World
 
 SIMULATED_FAULTS: Final = ("kill", "restart", "pause", "slow")
 """The process faults that need no file, actor or machine."""
-AFTER_CLOSE: Final = ("faults", "ineffective", "counts", "close")
+AFTER_CLOSE: Final = ("faults", "ineffective", "flaws_of_lists", "counts", "close")
 """The calls that a closed simulation still answers."""
 
 
@@ -67,6 +66,7 @@ class SimulatedInjector:
         self._process_faults = SimulatedProcessFaults(world, self._log, now_ns)
         self._listed: dict[object, list[Fault]] = {}
         """For each listed fault that has not ended: what it has begun."""
+        self._lists = PlayedLists(world.genesis.group)
         self.list_count = 0
         """How many lists were started."""
         self.on_heal: Callable[[], object] = lambda: None
@@ -107,17 +107,17 @@ class SimulatedInjector:
         return self.add("rules", rules, instead=True)
 
     def remove(self, fault_id: str) -> None:
-        self._remove(self._log.rules_of(fault_id))
+        self._change_plan(self._log.remove, fault_id)
 
     def heal(self) -> None:
         self.on_heal()
         for key in list(self._listed):
-            self._end_listed(key)
-        self._remove(self._world.plan.rules)
+            self._end_listed(key, is_healed=True)
+        self._change_plan(Plan.heal)
 
-    def _remove(self, rules: Sequence[Rule]) -> None:
+    def _change_plan(self, change: Callable[..., None], *arguments: Any) -> None:
         self._count_effects()
-        self._world.plan.remove(*rules)
+        change(self._world.plan, *arguments)
         self._log.update(self._world.plan.rules, self._now_ns())
         self._world.plan_changed()
 
@@ -128,31 +128,36 @@ class SimulatedInjector:
 
     # -- lists of faults ----------------------------------------------------------------------------------------------
 
-    def play(self, faults: Sequence[ListedFault]) -> None:
+    def play(self, faults: Sequence[ListedFault], is_random: bool = False) -> None:
         require_capacity(len(self._listed) + len(faults))
+        played = self._lists.add(faults, is_random)
         self.list_count += 1
         for fault in faults:
             self._listed[key := object()] = []
-            self._world.timeline.after(round(fault.start_s * SECOND_US), None, self._begin_listed, key, fault)
+            self._world.timeline.after(round(fault.start_s * SECOND_US), None, self._begin_listed, key, played, fault)
 
-    def _begin_listed(self, key: object, listed: ListedFault) -> None:
+    def _begin_listed(self, key: object, played: PlayedList, listed: ListedFault) -> None:
         if key not in self._listed:  # healed
             return
-        with playing() as self._listed[key], suppress(FaultFailed, ConfigError):
+        with playing(listed.length_s) as self._listed[key], played.skipping(listed):
             fault = listed.resolved(self.pick(listed.targets, 0) if listed.roles else {})
             if fault.rules:
                 self.add(fault.method, fault.rules)
+                played.has_begun = True
             for node in fault.nodes:
-                with suppress(FaultFailed):  # as on Ray, the other nodes are still hit
+                with played.skipping(listed):  # as on Ray, the other nodes are still hit
                     self.do(fault.action, node, *fault.arguments)
+                    played.has_begun = True
         self._world.timeline.after(round(listed.length_s * SECOND_US), None, self._end_listed, key)
 
-    def _end_listed(self, key: object) -> None:
+    def _end_listed(self, key: object, *, is_healed: bool = False) -> None:
         for fault in self._listed.pop(key, []):
-            if fault.rules:
+            if not fault.rules:
+                self._process_faults.end_played(fault.member, fault, is_healed)
+            elif is_healed:
                 self.remove(fault.fault_id)
             else:
-                self._process_faults.end_played(fault.member, fault)
+                self._change_plan(self._log.end_played, fault, self._now_ns())
 
     # -- messages, one by one -----------------------------------------------------------------------------------------
 
@@ -185,6 +190,10 @@ class SimulatedInjector:
         self._count_effects(self.counts())
         return [fault.row() for fault in self._log.ineffective()]
 
+    def flaws_of_lists(self) -> list[str]:
+        existing = {*self._world.members, *self._labels}
+        return self._lists.flaws([node for node in self._lists.nodes() if member_of_node(node) not in existing])
+
     def close(self) -> None:
         self.heal()
         self._process_faults.end_all()
@@ -207,7 +216,7 @@ class SimulatedProcessFaults:
         self._timeline = world.timeline
         self._log = log
         self._now_ns = now_ns
-        self._lasting: LastingFaults[Node] = LastingFaults()
+        self._lasting: LastingFaults[Node] = LastingFaults(log)
         self._stopped: set[Node] = set()
         """The processes that a pause, or a stop of `slow`, keeps from running now."""
         self._restart_us: dict[Node, int] = {}
@@ -219,7 +228,10 @@ class SimulatedProcessFaults:
     def kill(self, node: Node, only: str | None, stay_down: bool) -> None:
         check_kill(node, only, stay_down)
         names = process_names(node, only)
-        fault = self._begin("kill", node, names, {"only": only, "stay_down": stay_down})
+        params = {"only": only, "stay_down": stay_down, **role_params([node])}
+        if stay_down and self._lasting.join_downtime(member_number(node), params, self._now_ns()):
+            return
+        fault = self._begin("kill", node, names, params)
         if stay_down:
             self._lasting.keep_down(member_number(node), fault, fault.began_ns)
         else:
@@ -239,23 +251,31 @@ class SimulatedProcessFaults:
 
     def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> None:
         """Begins a "pause", or a "slow", whose `arguments` are `stop_ms` and `run_ms`."""
-        names = process_names(node, only)
-        self._lasting.reject_conflict(kind, names, self._now_ns())
-        self._end(names)
+        names = self._lasting.admit(kind, process_names(node, only), for_s, self._now_ns())
+        if not names:
+            return
+        self._end([name for name in names if not self._lasting.stays_paused(kind, name)])
         fault = self._begin(kind, node, names, lasting_params(kind, for_s, only, arguments))
         self._lasting.begin(fault, {name: name for name in names}, for_s)
+        self._inject(names, for_s, *arguments)
+
+    def _inject(self, names: Iterable[Node], for_s: float, *arguments: Any) -> None:
+        """Carries out the active faults of these processes."""
         for name in names:
             active = self._lasting.active["run", name]
             self._stop(active, *arguments)
             self._later(round(for_s * SECOND_US), active, self._end, [name])
 
     def end_fault(self, node: Node, kind: str) -> bool:
-        return self._end([name for name in process_names(node, None) if self._lasting.find(kind, name) is not None])
+        return self._end(self._lasting.cancel(kind, process_names(node, None)))
 
-    def end_played(self, node: Node, fault: Fault) -> None:
+    def end_played(self, node: Node, fault: Fault, is_healed: bool) -> None:
         if self._lasting.down.get(member_number(node)) is fault:
             self.restart(node)
-        self._end(self._lasting.processes_of(fault))
+        self._end(self._lasting.end_played(fault))
+        if not is_healed:
+            for each in self._lasting.reinstate(node, self._now_ns()):
+                self._inject(each.processes, each.for_s, *each.arguments)
 
     def end_all(self) -> None:
         self._end([name for _, name in self._lasting.active])

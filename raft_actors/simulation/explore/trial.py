@@ -63,7 +63,7 @@ class Trial:
         """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C."""
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
-            sim.faults.play(self.faults)
+            sim.faults._play_random(self.faults)
         try:
             with sim:
                 self.scenario(sim)

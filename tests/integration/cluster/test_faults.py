@@ -423,6 +423,10 @@ class TestProcesses:
         injector.pick("follower", timeout_s=PATIENT_S)
         programs.play_lists(injector, eventually)
 
+    def test_a_long_entry_of_a_list_outlasts_a_short_one(self, injector: Faults) -> None:
+        injector.pick("follower", timeout_s=PATIENT_S)
+        programs.overlap_entries(injector, eventually, 0.1)
+
     def test_the_store_serves_while_a_member_is_slowed(self, injector: Faults, c1: kv.Client) -> None:
         slow = others_of_three(leader_of(NAME))[0]
         injector.slow(slow, stop_ms=60, run_ms=40)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import pytest
 
@@ -88,6 +88,8 @@ def play_lists(injector: Faults, until: Until) -> None:
     until(lambda: played() == {"isolate": True, "pause": True})  # there is no member 7
     (isolation,) = (row for row in injector.faults()[before:] if row["kind"] == "isolate")
     assert isolation["params"]["took_effect"] is False
+    with pytest.raises(FaultFailed, match=r"names 'misspelt', and no client.*\n.*names member 7, which never existed"):
+        injector.check()
 
     before = len(injector.faults())
     injector.slow(0, stop_ms=1, only="server", for_s=600)
@@ -98,6 +100,53 @@ def play_lists(injector: Faults, until: Until) -> None:
     assert played() == {"slow": False, "delay": True, "pause": True, "kill": True}
     assert injector.end_slow(0)
     assert not injector.resume(1)
+
+
+def overlap_entries(injector: Faults, until: Until, short_s: float) -> None:
+    """Needs a store of three members, which all run. Short entries begin and end inside long ones."""
+    before = len(injector.faults())
+
+    def play(entry: tuple[Any, ...], *expected: tuple[str, str]) -> None:
+        """Expects new rows, each with its kind and whether it is "open", "ended" or has "returned"."""
+        count = len(injector.faults())
+        injector.play([entry])
+        until(lambda: tuple((row["kind"], state(row)) for row in injector.faults()[count:]) == expected)
+
+    def state(row: dict[str, Any]) -> str:
+        return "ended" if row["t_end"] is not None else "returned" if "continues" in row["params"] else "open"
+
+    def in_force() -> list[tuple[str, str, object]]:
+        rows = [row for row in injector.faults()[before:] if row["t_end"] is None]
+        return [(row["kind"], row["target"], row["params"].get("stop_ms")) for row in rows]
+
+    play((0, 600, "delay", (1, 1)), ("delay", "open"))
+    play((0, short_s, "delay", (9, 9)), ("delay", "ended"), ("delay", "returned"))
+    inner, returned = injector.faults()[-2:]
+    assert (returned["t_start"], returned["params"]["rules"][0]["ms"]) == (inner["t_end"], (1, 1))
+
+    play((0, 600, "slow", 0, {"stop_ms": 1}), ("slow", "open"))
+    play((0, short_s, "slow", 0, {"stop_ms": 9}), ("slow", "ended"), ("slow", "returned"))
+    play((0, short_s, "pause", 0), ("pause", "ended"), ("slow", "returned"))
+    assert in_force() == [("delay", "*->*", None), ("slow", "0", 1)]
+    assert injector.end_slow(0)
+
+    play((0, 600, "pause", 1, {"only": "server"}), ("pause", "open"))
+    play((0, short_s, "pause", 1), ("pause", "ended"))
+    assert in_force()[1:] == [("pause", "1", None)]
+    play((0, 900, "pause", 1), ("pause", "open"))
+    play((0, 600, "kill", 2, {"stay_down": True}), ("kill", "open"))
+    injector.play([(0, 0, "pause", 1), (0, 0, "pause", "s1"), (0, 0, "kill", 2, {"stay_down": True})])
+    play((short_s, 0, "cut", 0, 1), ("cut", "ended"))
+    assert in_force()[1:] == [("pause", "1", None), ("kill", "2", None)]
+    assert not {1, 2} & {*injector.subscribers()}
+    play((0, 900, "kill", 2, {"stay_down": True}), ("kill", "open"))
+
+    play((0, 600, "delay", (2, 2)), ("delay", "open"))
+    play((0, 600, "slow", 1), ("slow", "open"))
+    count = len(injector.faults())
+    injector.heal()
+    assert (in_force(), len(injector.faults())) == ([], count), "nothing returns after a heal"
+    until(lambda: {0, 1, 2} <= {*injector.subscribers()})
 
 
 def experiment(store: kv.Client, injector: Faults, until: Until) -> None:

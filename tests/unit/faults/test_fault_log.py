@@ -94,7 +94,7 @@ class Run:
 
     def remove(self, fault: Fault) -> None:
         self.now_ns += 1
-        self.plan.remove(*self.fault_log.rules_of(fault.fault_id))
+        self.fault_log.remove(self.plan, fault.fault_id)
         self.fault_log.update(self.plan.rules, self.now_ns)
 
     def send(self, message: Message, count: int = 1) -> None:

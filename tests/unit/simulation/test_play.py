@@ -14,7 +14,7 @@ from raft_actors import ConfigError, FaultFailed, Simulation, kv
 from raft_actors.faults.fault_lists import WAITING_MAX, read_list
 from raft_actors.faults.random_lists import MEMBER_KINDS, draw_list, draw_series
 from raft_actors.simulation.explore.report import _in_words
-from tests.support.simulation.programs import play_lists
+from tests.support.simulation.programs import overlap_entries, play_lists
 
 Sim = Simulation[kv.Client]
 
@@ -33,13 +33,23 @@ def periods(sim: Sim, since_s: float) -> list[tuple[str, float, float | None]]:
     return [(row["kind"], seconds(row["t_start"]), seconds(row["t_end"])) for row in sim.faults.faults()]
 
 
+def play_for(sim: Sim, seconds: float, *entries: tuple[Any, ...]) -> float:
+    """Returns when the list began."""
+    began_s = sim.now_s
+    sim.faults.play(entries)
+    sim.sleep(seconds)
+    return began_s
+
+
 def test_a_list_does_the_same_as_on_ray(sim: Sim) -> None:
     def until(condition: Callable[[], object]) -> None:
         while not condition():
             sim.sleep(0.1)
 
-    play_lists(sim.faults, until)
+    overlap_entries(sim.faults, until, 0.2)
     sim.faults.check()
+    sim.faults.pick("follower")
+    play_lists(sim.faults, until)
 
 
 def test_times_count_from_play_and_a_list_survives_json(sim: Sim) -> None:
