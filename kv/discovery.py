@@ -77,7 +77,7 @@ def connect(
     with stand_ins.connecting_in(scope), head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
         settings = bytes.fromhex(running.get("settings") or "")
-        return Client(
+        client = Client(
             name,
             timeout_s=timeout_s,
             connect_timeout_s=connect_timeout_s,
@@ -89,6 +89,9 @@ def connect(
             record=recorder_of(name, running, connect_timeout_s),
             likely_leader=running.get("likely_leader"),
         )
+        if label is not None and client._faults:
+            client._calls.shared.get()  # subscribes, so that the injector can tell an idle client from a wrong label
+        return client
 
 
 def connect_again(store: Client, *, allow_pickle: bool = True) -> Client:

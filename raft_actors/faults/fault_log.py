@@ -79,6 +79,10 @@ class Totals:
             _add(self._gone, self._by_process.pop(next(iter(self._by_process))).counts)
         return previous
 
+    def nodes(self) -> set[Node]:
+        """Returns the nodes that have reported, or sent a message."""
+        return {report.node for report in self._by_process.values()} | {message.src for message in self._gone}
+
     def counts(self) -> Counts:
         found = {message: dict(columns) for message, columns in self._gone.items()}
         for report in self._by_process.values():

@@ -59,6 +59,8 @@ LONG_POLL_S: Final = 1.0
 """Maximum seconds that a poll for orders waits for a change."""
 REPORTS_S: Final = 0.25
 """Seconds that a fault waits for fresh reports before it begins. A process that has just died would delay it by 3 s."""
+SUBSCRIBE_S: Final = 1.0
+"""Seconds that a client which has just connected may take to subscribe, before its label counts as unknown."""
 WRITE_S: Final = 1.0
 """Seconds between two checks for faults that have expired or taken effect, whose rows are then written again."""
 
@@ -236,35 +238,35 @@ class FaultInjector:
         """Is never cancelled, because that could leave a fault half injected."""
         await _wait(stopped, began_s + listed.start_s - monotonic())
         with playing(listed.length_s) as begun:
-            self._beginning.add(beginning := asyncio.create_task(self._begin_listed(played, listed, stopped)))
-            beginning.add_done_callback(self._beginning.discard)
+            beginning = asyncio.create_task(self._begin_listed(played, listed, stopped))
+            self._beginning.add(beginning)
             try:
-                with played.skipping(listed):
-                    await beginning
+                await beginning
             except Exception:  # what has begun must still end
                 LOG.exception("store=%s could not begin a listed %s", self._group, listed.method)
+            self._beginning.remove(beginning)
         for fault in begun:
             await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
             await self._end_played(fault, stopped)
 
     async def _begin_listed(self, played: PlayedList, listed: ListedFault, stopped: asyncio.Event) -> None:
-        members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
-        if stopped.is_set():
-            return
-        fault = listed.resolved(members)
-        if fault.rules:
-            await self.add(fault.method, fault.rules)
-            played.has_begun = True
-
         async def hit(node: Node) -> None:
-            with played.skipping(listed):
+            with played.skipping(listed):  # the other nodes are still hit
                 await self._check_nodes(node)
-                await self.do(fault.action, node, *fault.arguments)
+                await self.do(listed.action, node, *listed.arguments)
                 played.has_begun = True
 
-        for outcome in await asyncio.gather(*map(hit, fault.nodes), return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+        with played.skipping(listed):
+            members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
+            if stopped.is_set():
+                return
+            fault = listed.resolved(members)
+            if fault.rules:
+                await self.add(fault.method, fault.rules)
+                played.has_begun = True
+            for outcome in await asyncio.gather(*map(hit, fault.nodes), return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
 
     async def _end_played(self, fault: Fault, stopped: asyncio.Event) -> None:
         try:
@@ -400,12 +402,14 @@ class FaultInjector:
         """Returns the reasons why played lists prove nothing, one sentence each."""
         if self._beginning:
             await asyncio.wait(self._beginning)
-        return self._lists.flaws([node for node in self._lists.nodes() if not await self._has_existed(node)])
+        deadline_s = monotonic() + SUBSCRIBE_S
+        while (unknown := await self._never_seen(self._lists.nodes())) and monotonic() < deadline_s:
+            await asyncio.sleep(TICK_S)
+        return self._lists.flaws(unknown)
 
-    async def _has_existed(self, node: Node) -> bool:
-        if isinstance(member_of_node(node), int):
-            return await self._may_exist(node)
-        return self._subscribers.may_have_seen(node)
+    async def _never_seen(self, nodes: set[Node]) -> list[Node]:
+        unseen = nodes - self._fault_log.totals.nodes()
+        return [node for node in unseen if isinstance(member_of_node(node), str) or not await self._may_exist(node)]
 
     async def close(self) -> list[dict[str, object]]:
         """Ends every fault, writes all faults to the store's run if there is one, and returns their rows."""

@@ -28,10 +28,11 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from time import monotonic_ns as now_ns
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import psutil
 import ray
@@ -61,7 +62,8 @@ GONE: Final = "gone"
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 
-class _Pause(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Pause:
     """The `Undo` of a pause."""
 
     process: psutil.Process

@@ -87,10 +87,6 @@ class Subscribers:
         self._streams[counted] += 1
         return self._streams[counted]
 
-    def may_have_seen(self, node: Node) -> bool:
-        """False only if no process of this node has ever subscribed."""
-        return node in self._streams or None in self._streams
-
     def answered(self, subscriber: Subscriber) -> None:
         """Marks the subscriber as seen: it could not poll again while its last poll was waiting here."""
         subscriber.seen_tick = self._tick

@@ -239,7 +239,7 @@ def connect(
     connect_timeout_s = limit_or_default_s(connect_timeout_s, CONNECT_TIMEOUT_S)
     with head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
-        return Group(
+        group = Group(
             name,
             timeout_s=timeout_s,
             consistency=consistency,
@@ -248,6 +248,9 @@ def connect(
             record=recorder_of(name, running, connect_timeout_s),
             likely_leader=running.get("likely_leader"),
         )
+        if label is not None and group._faults:
+            group._requester.shared.get()  # subscribes, so that the injector can tell an idle client from a wrong label
+        return group
 
 
 class Group(Closing):

@@ -25,6 +25,7 @@ from raft_actors import (
     OperationError,
     RaftConfig,
     UnknownStore,
+    connect,
     faults,
     kv,
 )
@@ -122,6 +123,13 @@ class TestConnecting:
         self, injector: Faults, c1: kv.Client, c2: kv.Client
     ) -> None:
         assert {*ALL, "c1", "c2"} <= set(injector.subscribers())
+
+    def test_a_list_may_name_a_client_that_makes_no_call(self, injector: Faults) -> None:
+        with kv.connect(NAME, label="idle"), connect(NAME, label="idle group"):
+            eventually(lambda: {"idle", "idle group"} <= set(injector.subscribers()))
+            injector.play([(0, 600, "partition", ["idle"], ["idle group", *ALL])])
+            eventually(lambda: [row["kind"] for row in injector.faults()][-1:] == ["partition"])
+        injector.check()
 
     def test_the_agent_runs_before_the_first_fault(self, injector: Faults) -> None:
         actors = ray._private.state.actors().values()
@@ -419,13 +427,10 @@ class TestProcesses:
     def test_a_pause_and_a_slow_do_not_end_each_other(self, injector: Faults) -> None:
         programs.reject_a_pause_with_a_slow(injector, injector.pick("follower", timeout_s=PATIENT_S))
 
-    def test_a_list_ends_its_faults_by_itself_or_at_a_heal(self, injector: Faults) -> None:
-        injector.pick("follower", timeout_s=PATIENT_S)
-        programs.play_lists(injector, eventually)
-
     def test_a_long_entry_of_a_list_outlasts_a_short_one(self, injector: Faults) -> None:
         injector.pick("follower", timeout_s=PATIENT_S)
         programs.overlap_entries(injector, eventually, 0.1)
+        injector.check()
 
     def test_the_store_serves_while_a_member_is_slowed(self, injector: Faults, c1: kv.Client) -> None:
         slow = others_of_three(leader_of(NAME))[0]
@@ -498,6 +503,12 @@ class TestFaultRecords:
         with pytest.raises(FaultFailed, match=str(fault)) as rejection:
             injector.check()
         assert [row["fault_id"] for row in rejection.value.faults] == [fault]
+
+    @pytest.mark.long
+    def test_a_list_ends_its_faults_by_itself_or_at_a_heal_and_is_checked(self, injector: Faults) -> None:
+        """Comes after the tests in which `check` passes, because the injector is shared."""
+        injector.pick("follower", timeout_s=PATIENT_S)
+        programs.play_lists(injector, eventually)
 
 
 @pytest.mark.long

@@ -210,6 +210,16 @@ def test_ctrl_c_ends_the_processes_of_the_seeds_and_leaves_no_file(tmp_path: Pat
 
 
 @pytest.mark.usefixtures("figures")
+def test_chaos_does_not_warn_of_a_vacant_role(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(bench_faults, "draw_series", lambda *_: [(0, 1, "kill", "leader"), (0.1, 1, "pause", "leader")])
+    result = bench("bench --simulate --chaos 2 --rate 10", tmp_path)
+    assert [row["kind"] for row in json.loads(result.stdout)] == ["kill"]
+    assert "skipped" not in caplog.text + result.stderr
+
+
+@pytest.mark.usefixtures("figures")
 def test_chaos_counts_its_faults_and_fails_if_none_took_effect(tmp_path: Path) -> None:
     result = bench("bench --simulate --chaos 8 --seed 3 --rate 10", tmp_path)
     assert sum(row["took_effect"] for row in json.loads(result.stdout)) > 0

@@ -180,6 +180,31 @@ def test_a_listed_fault_that_is_just_beginning_does_not_outlast_the_list(
     asyncio.run(play())
 
 
+def test_a_list_is_judged_by_its_nodes_and_by_whether_it_began(
+    injector: FaultInjector, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: None)
+    monkeypatch.setattr(raft_actors.faults.injector, "SUBSCRIBE_S", 0)
+
+    async def play() -> None:
+        await injector.play(read_list([(0, 1, "kill", 3), (0, 1, "kill", "leader")]), is_random=True)
+        await injector.play(read_list([(0, 600, "isolate", "idle")]))
+        await injector.play(read_list([(0, 1, "pause", 3)]))
+        await injector.play(read_list([(0, 1, "kill", "leader")]))
+        await asyncio.sleep(0)
+        label, member, role = await injector.flaws_of_lists()
+        assert "list 1 names 'idle'" in label
+        assert "list 2 names member 3" in member
+        assert "list 3 has begun, so the run proves nothing: the store has no leader" in role
+        assert sum(record.levelname == "WARNING" for record in caplog.records) == 2
+        assert [row["kind"] for row in await injector.faults()] == ["isolate"]
+        await injector.subscribe(Report(node="idle", process="a", pid=1, node_id="n", version=0))
+        assert await injector.flaws_of_lists() == [member, role]
+        await injector.close()
+
+    asyncio.run(play())
+
+
 def test_killing_several_members_tries_all_of_them_before_it_raises() -> None:
     answers: dict[int, Exception | None] = {0: TargetGone("it ended by itself"), 1: None, 2: FaultFailed("rejected")}
     asked: list[int] = []

@@ -75,9 +75,12 @@ class TestPauses:
         self, agent: NodeAgent, start: Start
     ) -> None:
         process = start()
-        for _ in range(2):
-            assert agent.stop(LONG_S, process.pid)
-            assert process.status() == psutil.STATUS_STOPPED
+        with mock.patch.object(psutil.Process, "resume") as resume:
+            for _ in range(2):
+                assert agent.stop(LONG_S, process.pid)
+                assert process.status() == psutil.STATUS_STOPPED
+        assert not resume.called, "the process must not run between the two"
+        wait_for(lambda: len(guards()) == 1)
         assert agent.end("run", process.pid) == 0
         assert process.status() != psutil.STATUS_STOPPED
 

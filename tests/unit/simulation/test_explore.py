@@ -45,6 +45,19 @@ class Fragile(CorrectBank):
         return super().apply(index, command)
 
 
+def test_a_scenario_may_call_check_and_is_not_warned_of_lists_that_miss(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def scenario(sim: Sim) -> None:
+        sim.faults.check()
+        one_put(sim)
+        sim.faults.check()
+
+    draw_always(monkeypatch, (0, 1, "kill", "leader"), (0.01, 0.01, "isolate", "a client that comes only at times"))
+    explore(scenario, runs=2)
+    assert "skipped" not in caplog.text
+
+
 class TestFailures:
     def test_a_bug_is_found_and_shrunk_and_a_new_process_repeats_it(self, tmp_path: Path) -> None:
         failure = failure_of(BUGS["retried append"].wrong.scenario, record_dir=str(tmp_path))

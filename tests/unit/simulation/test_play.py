@@ -11,8 +11,11 @@ import pytest
 
 import raft_actors
 from raft_actors import ConfigError, FaultFailed, Simulation, kv
+from raft_actors.core.types import MemberId
+from raft_actors.faults import Faults
 from raft_actors.faults.fault_lists import WAITING_MAX, read_list
 from raft_actors.faults.random_lists import MEMBER_KINDS, draw_list, draw_series
+from raft_actors.faults.validation import process_names
 from raft_actors.simulation.explore.report import _in_words
 from tests.support.simulation.programs import overlap_entries, play_lists
 
@@ -50,6 +53,156 @@ def test_a_list_does_the_same_as_on_ray(sim: Sim) -> None:
     sim.faults.check()
     sim.faults.pick("follower")
     play_lists(sim.faults, until)
+
+
+def messages_of(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+
+
+class TestOverlaps:
+    @pytest.mark.parametrize(
+        ("outer", "inner"),
+        [
+            (("delay", (5, 5)), ("delay", (90, 90))),
+            (("drop", {"request": 0.1, "dst": 1}), ("drop", {"request": 0.9, "dst": 1})),
+            (("isolate", 1), ("isolate", 1, {"held": True})),
+            (("cut", 0, 1), ("cut", 0, 1)),
+            (("partition", [0], [1, 2]), ("partition", [0, 1], [2])),
+            (("reorder", 0.1), ("reorder", 0.5)),
+            (("duplicate", 0.1), ("duplicate", 0.5)),
+            (("slow_disk", 1, 5), ("slow_disk", 1, 50)),
+            (("unreliable",), ("unreliable",)),
+            (("long_delays",), ("long_delays", False)),
+            (
+                ("network", "wan", {"round_trip_ms": {(0, 1): 9}, "links": [(0, 1), (1, 2)]}),
+                ("network", "chain", {"links": [(0, 2), (1, 2)]}),
+            ),
+            (("slow", 1, {"stop_ms": 5}), ("slow", 1, {"stop_ms": 90})),
+            (("slow", 1), ("pause", 1)),
+            (("pause", 1), ("slow", 1)),
+        ],
+        ids=lambda entry: entry[0],
+    )
+    def test_a_long_entry_returns_after_a_short_one(self, sim: Sim, outer: Any, inner: Any) -> None:
+        began_s = play_for(sim, 4, (0, 3, *outer), (1, 0.5, *inner))
+        assert periods(sim, began_s) == [(outer[0], 0, 1), (inner[0], 1, 1.5), (outer[0], 1.5, 3)]
+        first, _, last = sim.faults.faults()
+        assert last["params"]["continues"] == first["fault_id"]
+        assert all(last["params"].get(name) == first["params"].get(name) for name in ("rules", "stop_ms", "for_s"))
+
+    def test_a_client_meets_the_delay_that_has_returned(self, sim: Sim) -> None:
+        store = sim.connect("ann")
+        store.put("k", 0)
+        play_for(sim, 7, (0, 20, "delay", (100, 100), {"src": "ann"}), (5, 1, "delay", (900, 900), {"src": "ann"}))
+        began_s = sim.now_s
+        store.put("k", 1)
+        assert 0.1 < sim.now_s - began_s < 0.2
+        assert sim.faults.faults()[-1]["params"]["took_effect"]
+
+    def test_the_scope_is_the_member_and_not_its_role(self, sim: Sim) -> None:
+        leader = sim.faults.pick("leader")
+        began_s = play_for(sim, 4, (0, 3, "slow_disk", leader, 5), (1, 1, "slow_disk", "leader", 9))
+        assert [period[1:] for period in periods(sim, began_s)] == [(0, 1), (1, 2), (2, 3)]
+
+    @pytest.mark.parametrize("fault", [("pause", 1), ("kill", 1, {"stay_down": True})], ids=["pause", "downtime"])
+    def test_a_stop_inside_a_longer_one_changes_nothing_and_a_later_end_counts(self, sim: Sim, fault: Any) -> None:
+        began_s = play_for(sim, 9, (0, 3, *fault), (1, 1, *fault), (2.5, 2, *fault))
+        assert periods(sim, began_s) == [(fault[0], 0, 2.5), (fault[0], 2.5, 4.5)]
+
+    @pytest.mark.parametrize("seed", range(8))
+    def test_the_newest_running_entry_of_each_scope_is_in_force(self, sim: Sim, seed: int) -> None:
+        rng, entries = Random(seed), list[Any]()
+        for number in range(1, 25):  # each entry is known by its number, and no two times are equal
+            legs = rng.choice([["request"], ["reply"], ["request", "reply"]])
+            only = {"only": rng.choice(["peer", "server", None])}
+            drop = ("drop", dict.fromkeys(legs, number / 100))
+            fault = rng.choice([drop, drop, ("slow", 1, {"stop_ms": number, **only}), ("pause", 2, only)])
+            entries.append((rng.randrange(10) / 10 + number / 1000, rng.randrange(1, 10) / 10, *fault))
+        sim.faults.play(entries)
+        sim.sleep(0.05)
+        for tick in range(20):
+            expected: dict[object, object] = {}
+            for start_s, length_s, method, *arguments in sorted(entries):
+                if start_s < 0.05 + tick / 10 < start_s + length_s and method == "drop":
+                    expected |= arguments[0]
+                elif start_s < 0.05 + tick / 10 < start_s + length_s:
+                    expected |= dict.fromkeys(
+                        process_names(arguments[0], arguments[1]["only"]), arguments[1].get("stop_ms")
+                    )
+            active = sim._injector._process_faults._lasting.active
+            found: dict[object, object] = {name: each.fault.params.get("stop_ms") for (_, name), each in active.items()}
+            found |= {row["part"]: row["probability"] for row in sim._world.plan.rows()}
+            assert found == expected
+            server, peer = sim._world.members[MemberId(2)].application, sim._world.members[MemberId(2)].peer
+            assert (peer and peer.paused, server and server.paused) == (2 in expected, "s2" in expected)
+            sim.sleep(0.1)
+        assert None not in [row["t_end"] for row in sim.faults.faults()]
+
+    @pytest.mark.parametrize(
+        ("outer", "inner", "interfere"),
+        [
+            (("delay", (5, 5)), ("delay", (9, 9)), Faults.heal),
+            (("delay", (5, 5)), ("delay", (9, 9)), lambda faults: faults.remove("f1")),
+            (("delay", (5, 5)), ("delay", (9, 9)), lambda faults: faults.remove("f2")),
+            (("delay", (5, 5)), ("delay", (9, 9)), lambda faults: faults.delay((1, 1))),
+            (("delay", (5, 5)), ("delay", (9, 9)), lambda faults: faults.remove(faults.delay((1, 1)))),
+            (("delay", (5, 5)), ("delay", (9, 9)), Faults.set_rules),
+            (("unreliable",), ("unreliable",), lambda faults: faults.unreliable(False)),
+            (("slow", 1), ("slow", 1), Faults.heal),
+            (("slow", 1), ("slow", 1), lambda faults: faults.end_slow(1)),
+            (("slow", 1), ("slow", 1), lambda faults: faults.slow(1, for_s=0.1)),
+            (("slow", 1), ("slow", 1), lambda faults: faults.kill(1)),
+            (("slow", 1), ("pause", 1), lambda faults: faults.resume(1)),
+            (("slow", 1), ("pause", 1), lambda faults: faults.end_slow(1)),
+        ],
+    )
+    def test_nothing_returns_once_the_caller_has_stepped_in(
+        self, sim: Sim, outer: Any, inner: Any, interfere: Any
+    ) -> None:
+        play_for(sim, 1, (0, 9, *outer), (0.5, 1, *inner), (2, 0.1, *inner))
+        interfere(sim.faults)
+        sim.sleep(2)
+        assert [row for row in sim.faults.faults() if "continues" in row["params"]] == []
+
+
+class TestListsThatDoNothing:
+    @pytest.mark.parametrize(
+        "fault", [("kill", 3), ("pause", "s3"), ("slow", 3), ("isolate", 3), ("partition", [0], [3])], ids=str
+    )
+    def test_a_member_that_never_existed(self, sim: Sim, caplog: pytest.LogCaptureFixture, fault: Any) -> None:
+        play_for(sim, 1, (0, 0.1, "cut", 0, 1), (0.5, 0.1, *fault))
+        (warning,) = messages_of(caplog)
+        assert f"skipped the listed {fault[0]} at 0.5 s: there is no" in warning
+        assert [row["kind"] for row in sim.faults.faults()] == ["cut"]
+        with pytest.raises(FaultFailed, match="list 1 names member 3, which never existed"):
+            sim.faults.check()
+
+    def test_a_label_is_an_error_until_a_client_has_it_however_idle(self, sim: Sim) -> None:
+        play_for(sim, 1, (0, 0.1, "isolate", "ann"))
+        with pytest.raises(FaultFailed, match="connect with label='ann'"):
+            sim.faults.check()
+        sim.connect("ann").close()
+        sim.faults.check()
+
+    def test_each_list_has_to_begin(self, sim: Sim) -> None:
+        play_for(sim, 1, (0, 0.1, "drop", {"request": 1e-9}))
+        play_for(sim, 1, (2, 0.1, "cut", 0, 1))
+        sim.faults.play([])
+        with pytest.raises(FaultFailed, match=r"^no fault of played list 2 has begun.*let its first start pass"):
+            sim.faults.check()
+        sim.sleep(2)
+        sim.faults.check()
+
+    def test_a_vacant_role_is_an_error_only_if_nothing_else_began(
+        self, sim: Sim, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        play_for(sim, 0.2, (0, 9, "isolate", "leader"), (0.1, 1, "kill", "leader"))
+        sim.faults.check()
+        play_for(sim, 0.1, (0, 1, "pause", "leader"))
+        sim.close()
+        assert ["has no leader now" in each for each in messages_of(caplog)] == [True, True]
+        with pytest.raises(FaultFailed, match=r"list 2 has begun.*has no leader now"):
+            sim.faults.check()
 
 
 def test_times_count_from_play_and_a_list_survives_json(sim: Sim) -> None:
