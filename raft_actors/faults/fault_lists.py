@@ -85,7 +85,7 @@ class ListedFault:
         """Returns the fault with members in place of its roles. Raises `FaultFailed` if a role is vacant."""
         for role in self.roles:
             if role not in members:
-                raise FaultFailed(f"the store has no {role} now: wait for the election")
+                raise FaultFailed(f"the store has no {role} now: start the entry later, or name a member by its number")
         rules = tuple(with_members(rule, members) for rule in self.rules)
         return replace(self, rules=rules, nodes=tuple(dict.fromkeys(members.get(node, node) for node in self.nodes)))
 

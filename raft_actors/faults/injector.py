@@ -428,6 +428,8 @@ class FaultInjector:
 
 
 async def _wait(stopped: asyncio.Event, seconds: float) -> None:
+    if seconds <= 0:  # without yielding, so that a `check` just after `play` finds the first faults beginning
+        return
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await stopped.wait()
