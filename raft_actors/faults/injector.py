@@ -38,7 +38,7 @@ from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
-from raft_actors.faults.fault_lists import ListedFault, require_capacity
+from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, require_capacity
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
@@ -59,6 +59,8 @@ LONG_POLL_S: Final = 1.0
 """Maximum seconds that a poll for orders waits for a change."""
 REPORTS_S: Final = 0.25
 """Seconds that a fault waits for fresh reports before it begins. A process that has just died would delay it by 3 s."""
+SUBSCRIBE_S: Final = 1.0
+"""Seconds that a client which has just connected may take to subscribe, before its label counts as unknown."""
 WRITE_S: Final = 1.0
 """Seconds between two checks for faults that have expired or taken effect, whose rows are then written again."""
 
@@ -96,6 +98,9 @@ class FaultInjector:
         """When the latest distribution of the rules began."""
         self._listed: dict[asyncio.Task[None], asyncio.Event] = {}
         """A task for each listed fault that has not ended, with the event that stops its list."""
+        self._beginning: set[asyncio.Task[None]] = set()
+        """A task for each listed fault that is being injected."""
+        self._lists = PlayedLists(group)
 
     # -- drops, delays and partitions ----------------------------------------------------------------------------------
 
@@ -129,9 +134,12 @@ class FaultInjector:
         """Raises `FaultFailed` for rules that no message can meet."""
         for rule in rules:
             check_scope(rule)
-            for node in dict.fromkeys(nodes_of(rule)):
-                if not await self._may_exist(node):
-                    raise unknown_node(node, self._group, self._subscribers.members)
+            await self._check_nodes(*nodes_of(rule))
+
+    async def _check_nodes(self, *nodes: Node) -> None:
+        for node in dict.fromkeys(nodes):
+            if not await self._may_exist(node):
+                raise unknown_node(node, self._group, self._subscribers.members)
 
     async def _may_exist(self, node: Node) -> bool:
         """Whether the node is known, or belongs to a member that has not subscribed yet."""
@@ -153,7 +161,7 @@ class FaultInjector:
         Raises:
             FaultFailed: There was no such fault.
         """
-        self._plan.remove(*self._fault_log.rules_of(fault_id))
+        self._fault_log.remove(self._plan, fault_id)
         await self._distribute_rules()
 
     async def _distribute_rules(self) -> None:
@@ -209,53 +217,68 @@ class FaultInjector:
 
     # -- lists of faults -----------------------------------------------------------------------------------------------
 
-    async def play(self, faults: Sequence[Any]) -> None:
+    async def play(self, faults: Sequence[Any], is_random: bool = False) -> None:
         """Starts a list of faults.
 
         Args:
             faults: The list, as `read_list` returns it.
+            is_random: Whether the list was drawn at random. Then it causes no warning, and `check` ignores it.
         """
         require_capacity(len(self._listed) + len(faults))
+        played = self._lists.add(faults, is_random)
         began_s, stopped = monotonic(), asyncio.Event()
         for fault in faults:
-            task = asyncio.create_task(self._play_fault(fault, began_s, stopped))
+            task = asyncio.create_task(self._play_fault(played, fault, began_s, stopped))
             self._listed[task] = stopped
             task.add_done_callback(self._listed.pop)
 
-    async def _play_fault(self, listed: ListedFault, began_s: float, stopped: asyncio.Event) -> None:
+    async def _play_fault(
+        self, played: PlayedList, listed: ListedFault, began_s: float, stopped: asyncio.Event
+    ) -> None:
         """Is never cancelled, because that could leave a fault half injected."""
         await _wait(stopped, began_s + listed.start_s - monotonic())
-        with playing() as begun:
+        with playing(listed.length_s) as begun:
+            beginning = asyncio.create_task(self._begin_listed(played, listed, stopped))
+            self._beginning.add(beginning)
             try:
-                await self._begin_listed(listed, stopped)
-            except (FaultFailed, ConfigError) as rejection:
-                LOG.info("store=%s skipped a listed %s: %s", self._group, listed.method, rejection)
+                await beginning
             except Exception:  # what has begun must still end
                 LOG.exception("store=%s could not begin a listed %s", self._group, listed.method)
+            self._beginning.remove(beginning)
         for fault in begun:
             await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
-            await self._end_played(fault)
+            await self._end_played(fault, stopped)
 
-    async def _begin_listed(self, listed: ListedFault, stopped: asyncio.Event) -> None:
-        members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
-        if stopped.is_set():
-            return
-        fault = listed.resolved(members)
-        if fault.rules:
-            await self.add(fault.method, fault.rules)
-        actions = (self.do(fault.action, node, *fault.arguments) for node in fault.nodes)
-        for outcome in await asyncio.gather(*actions, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+    async def _begin_listed(self, played: PlayedList, listed: ListedFault, stopped: asyncio.Event) -> None:
+        async def hit(node: Node) -> None:
+            with played.skipping(listed):  # the other nodes are still hit
+                await self._check_nodes(node)
+                await self.do(listed.action, node, *listed.arguments)
+                played.has_begun = True
 
-    async def _end_played(self, fault: Fault) -> None:
-        try:
+        with played.skipping(listed):
+            members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
+            if stopped.is_set():
+                return
+            fault = listed.resolved(members)
             if fault.rules:
+                await self.add(fault.method, fault.rules)
+                played.has_begun = True
+            for outcome in await asyncio.gather(*map(hit, fault.nodes), return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+
+    async def _end_played(self, fault: Fault, stopped: asyncio.Event) -> None:
+        try:
+            if not fault.rules:
+                await self.do("end_played", fault.member, fault, stopped.is_set)
+            elif stopped.is_set():
                 await self.remove(fault.fault_id)
-            elif fault.ended_ns is None:
-                await self.do("end_played", fault.member, fault)
-        except FaultFailed as failure:
-            LOG.warning("store=%s could not end the played fault %s: %s", self._group, fault.fault_id, failure)
+            else:
+                self._fault_log.end_played(self._plan, fault, now_ns())
+                await self._distribute_rules()
+        except (FaultFailed, ConfigError) as failure:
+            LOG.warning("store=%s failed at the end of the played fault %s: %s", self._group, fault.fault_id, failure)
 
     async def _stop_lists(self) -> None:
         """Returns when the faults of all lists have ended, including any that was just beginning."""
@@ -375,6 +398,19 @@ class FaultInjector:
         await self._distribute_rules()
         return [fault.row() for fault in self._fault_log.ineffective()]
 
+    async def flaws_of_lists(self) -> list[str]:
+        """Returns the reasons why played lists prove nothing, one sentence each."""
+        if self._beginning:
+            await asyncio.wait(self._beginning)
+        deadline_s = monotonic() + SUBSCRIBE_S
+        while (unknown := await self._never_seen(self._lists.nodes())) and monotonic() < deadline_s:
+            await asyncio.sleep(TICK_S)
+        return self._lists.flaws(unknown)
+
+    async def _never_seen(self, nodes: set[Node]) -> list[Node]:
+        unseen = nodes - self._fault_log.totals.nodes()
+        return [node for node in unseen if isinstance(member_of_node(node), str) or not await self._may_exist(node)]
+
     async def close(self) -> list[dict[str, object]]:
         """Ends every fault, writes all faults to the store's run if there is one, and returns their rows."""
         await self._stop_lists()
@@ -392,6 +428,8 @@ class FaultInjector:
 
 
 async def _wait(stopped: asyncio.Event, seconds: float) -> None:
+    if seconds <= 0:  # without yielding, so that a `check` just after `play` finds the first faults beginning
+        return
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await stopped.wait()
