@@ -198,7 +198,7 @@ def clients_cut_off(run: Run) -> list[str]:
         return []
     return [
         f"the last writes of {counted(count, 'client process', 'client processes')} may have no rows: a client was "
-        "still at work when the run ended, or its process ended before it called close()"
+        "still at work when the run ended, had connected in an earlier run, or ended before it called close()"
     ]
 
 

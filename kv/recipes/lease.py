@@ -67,7 +67,6 @@ from raft_actors.kv.errors import LEASE_ENDED, LeaseEnded, NotHeld, Rejection, U
 from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
 from raft_actors.kv.recipes.renewal import Renewer, interval_s
-from raft_actors.network.actors import leave_ray
 
 T = TypeVar("T")
 
@@ -675,7 +674,6 @@ def _end(leases: list[HeldLease], is_busy: Callable[[], bool], runtime: ClientRu
 
 
 def _end_all() -> None:
-    leave_ray()
     real = [lease for lease in unsettled_leases() if lease.leases.calls.runtime is REAL]
     _end(real, lambda: any(leases.calls.runtime is REAL for leases in [*_background.values()]), REAL)
 

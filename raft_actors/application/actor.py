@@ -30,9 +30,10 @@ from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError
 from raft_actors.failures import Failures
-from raft_actors.network.actors import detached
+from raft_actors.network.actors import ask, detached, in_fragments
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
+from raft_actors.network.names import recorder_name
 from raft_actors.process import (
     FreedMemory,
     StallGauge,
@@ -53,7 +54,7 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import Slice
 from raft_actors.recording.schema import STALL_MS_MIN
 from raft_actors.relay.relayed_calls import RelayedCalls
-from raft_actors.sockets.client_listener import ClientListener, Method
+from raft_actors.sockets.client_listener import ClientListener, Method, Reply
 
 HOLDS_MAX: Final = CALLS_MAX // 4
 """Maximum concurrent `hold` calls, with which waiting Ray tasks release their CPU (client/task_cpu.py)."""
@@ -66,6 +67,8 @@ LEADER_TRIMS_AFTER_S: Final = 10.0
 """The leader returns freed memory this much later than its followers, so that they do not all stall at once."""
 RUN_AGAIN_S: Final = 1.0
 """Pause before a task that should run for ever is started again."""
+FORWARD_S: Final = 5.0
+"""Seconds that the recorder may take to accept a client's rows."""
 
 IN_THE_LOOP: Final = "a task of its server fails"
 """What `status` says while that repeats."""
@@ -203,7 +206,7 @@ class ApplicationActor:
         methods: dict[IpcKind, Method] = {
             kind: partial(server.serve, each) for kind, each in server.client_methods().items()
         }
-        self._clients = ClientListener(methods)
+        self._clients = ClientListener({**methods, IpcKind.ROWS: self._forward_rows})
         self._relayed = RelayedCalls(methods, server.together)
         me = context.current_actor  # Ray sometimes loses an actor's call to itself during a restart
         call_until(lambda: self._running, me.run.remote, every_s=BEGIN_AGAIN_S, times=BEGIN_TIMES)
@@ -285,6 +288,15 @@ class ApplicationActor:
     def _is_trim_due(self, freed: FreedMemory) -> bool:
         applier = self._server.applier  # a variable of the endless coroutine would keep a replaced state in memory
         return applier is not None and freed.is_due(applier.state_bytes, is_kept=self._ports.snapshots.holds_state)
+
+    def _forward_rows(self, data: bytes, reply: Reply) -> None:
+        """Passes the rows of an exiting worker to the recorder, which that worker can no longer call."""
+        forward = partial(ask, recorder_name(self._group), "append_forwarded", *in_fragments(data), timeout_s=FORWARD_S)
+
+        async def forward_and_reply() -> None:
+            reply(b"" if await asyncio.to_thread(forward) else None)
+
+        self._ports.spawn(forward_and_reply())
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """asyncio: a timer or a socket's callback has raised, which the loop survives."""

@@ -41,6 +41,7 @@ from raft_actors.network.actors import (
     ACTOR_DOWN,
     ACTOR_ENDED,
     DIRECT,
+    LEFT_RAY,
     Wire,
     begin_named,
     call_with_bytes,
@@ -60,7 +61,7 @@ from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.relay.route import RelayRoute
 from raft_actors.retry import Backoff
-from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink
+from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink, call_once
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,20 @@ FAILURE_RECENT_S: Final = 3.0
 FAILURE_CHARS_MAX: Final = 400
 
 Done: TypeAlias = Callable[[bytes | None], None]
+
+
+_LOCAL_ADDRESSES: Final[dict[tuple[str, MemberId], str]] = {}
+"""By group and member: the latest socket that this process has connected to. It outlasts the clients."""
+
+
+def call_local_server(group: str, kind: IpcKind, data: bytes, timeout_s: float) -> bool:
+    """Calls one of the group's servers on this node, without Ray and without faults. Returns whether it answered."""
+    until_s = time.monotonic() + timeout_s
+    for (its_group, _), address in _LOCAL_ADDRESSES.copy().items():
+        if its_group == group and (left_s := until_s - time.monotonic()) > 0:
+            with contextlib.suppress(NotSent):
+                return call_once(address, kind, data, left_s)
+    return False
 
 
 class _ConnectionOver(Exception):
@@ -192,6 +207,8 @@ class RayServers:
         self._lookups.again()
 
     def recent_failure(self) -> str | None:
+        if has_left_ray():
+            return f"{LEFT_RAY}, so it reaches only members on its own node: call before the task or the actor ends"
         failure = self._failure
         return failure[1] if failure is not None and time.monotonic() - failure[0] < FAILURE_RECENT_S else None
 
@@ -417,19 +434,19 @@ class RayServers:
 
     def _ask_for_addresses(self, now_s: float) -> float:
         """Ask each server that is due for its socket address. Returns when the next server is due."""
-        asked = [server for server in self._servers.values() if not server.is_dead]
-        for server in asked:
+        asked = {member_id: server for member_id, server in self._servers.items() if not server.is_dead}
+        for member_id, server in asked.items():
             if server.ask_at_s <= now_s:
                 server.note_asked(now_s)
                 try:
                     if server.connection == connection():
                         answer: Future[str] = server.handle.client_address.remote().future()
-                        answer.add_done_callback(partial(self._on_address_answer, server))
+                        answer.add_done_callback(partial(self._on_address_answer, member_id, server))
                 except Exception as failure:  # calls to this server go through Ray meanwhile
                     log.debug("store %s: asking a server where it listens failed: %s", self._group, failure)
-        return min((server.ask_at_s for server in asked), default=math.inf)
+        return min((server.ask_at_s for server in asked.values()), default=math.inf)
 
-    def _on_address_answer(self, server: _Server, answer: Future[str]) -> None:
+    def _on_address_answer(self, member_id: MemberId, server: _Server, answer: Future[str]) -> None:
         """Handle the answer to an address request. Runs in Ray's callback thread, which the whole process shares."""
         failure = answer.exception()
         if isinstance(failure, ACTOR_ENDED):
@@ -437,6 +454,7 @@ class RayServers:
         elif failure is not None:
             self._ask_again(server)
         elif (link := server.listens_at(answer.result())) is not None:
+            _LOCAL_ADDRESSES[self._group, member_id] = link.address
             link.ended.add_done_callback(lambda _: self._ask_again(server))
             if server.is_dead or self._closed:
                 server.forget()  # the closing thread could not see this new link

@@ -8,6 +8,14 @@ The thread sends one message per *round*, every `SEND_INTERVAL_S` or when it is 
 message also says whether more rows may come. So if this process is killed, or the run ends while it is at work, the
 recorder knows that rows may be missing.
 
+Rows take the way that is still open:
+
+    a worker's task or actor has ended   the rows are sent before Ray disconnects the worker
+    a worker runs its exit handlers      it has lost Ray, and can write only through the socket of a server on its node;
+                                         that server forwards the rows
+    `ray.shutdown()`, then `ray.init()`  the recorder actor is looked up again
+    the run has ended                    the rows are discarded; if a newer run lacks writes for that, it reports a gap
+
 A process that gives its operations due times is a *driver* of an experiment. A second thread records its stalls,
 because they would pass for slow answers of the store.
 """
@@ -16,6 +24,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import json
 import logging
 import math
 import os
@@ -24,18 +33,30 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import RayError
 
+from raft_actors.client.ray_servers import call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
 from raft_actors.clock import Wakeup
-from raft_actors.errors import RecorderUnreachable
-from raft_actors.network.actors import ACTOR_ENDED, connection, find_actor, is_worker, result_of
-from raft_actors.network.disconnecting import before_disconnect
+from raft_actors.errors import HeadUnreachable, RecorderUnreachable, UnsupportedEnvironment
+from raft_actors.network.actors import (
+    ACTOR_ENDED,
+    connection,
+    find_actor,
+    has_left_ray,
+    head_timeout,
+    is_worker,
+    result_of,
+)
+from raft_actors.network.disconnecting import IN_USE, before_disconnect
 from raft_actors.network.names import recorder_name
 from raft_actors.process import StallGauge
+from raft_actors.protocol.frames import IpcKind
+from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RowBuffer, RunClock, compare
 from raft_actors.recording.schema import INT64_MIN, STALL, STALL_MS_MIN, WRITE_OPS, Row
 from raft_actors.system import boot_id
@@ -64,6 +85,29 @@ def _shows_work(frame: str, row: Row) -> bool:
     return frame != "rpcs" and row.get("kind") != STALL
 
 
+class RowBatch(NamedTuple):
+    """One message to the recorder actor: the arguments of `append` in cluster/recorder.py."""
+
+    written: list[tuple[str, Lines]]
+    dropped: dict[str, int]
+    boot: str
+    bound_ns: int
+    sender: str
+    more_may_come: bool
+
+
+def encode_forwarded(clock: RunClock, has_worked: bool, batch: RowBatch) -> bytes:
+    """Encodes a batch that a server forwards. `clock` names its run, because the server knows only the present one."""
+    written = [(frame, lines.data.decode(), *lines[1:]) for frame, lines in batch.written]
+    return json.dumps([asdict(clock), has_worked, written, *batch[1:]]).encode()
+
+
+def decode_forwarded(data: bytes) -> tuple[RunClock, bool, RowBatch]:
+    clock, has_worked, written, *rest = json.loads(data)
+    lines = [(frame, Lines(text.encode(), *counts)) for frame, text, *counts in written]
+    return RunClock(**clock), has_worked, RowBatch(lines, *rest)
+
+
 class OpenWork(Protocol):
     """An object with work in progress. Before each round, `record_open` lets it write rows for that work, which would
     otherwise have no row if it never ended."""
@@ -81,6 +125,9 @@ class RemoteRecorder:
         self.group = group
         self._actor = actor
         self._connection = connection()
+        """The Ray connection that `_actor` belongs to."""
+        self._has_run_ended = False
+        self._has_warned = False
         self._clock = clock
         self._fingerprinter = fingerprinter
         self._bound_ns = 0
@@ -107,14 +154,23 @@ class RemoteRecorder:
         """Set when the thread has ended its next round."""
         self._sending = threading.Lock()
         self._wakeup = Wakeup()
-        self._stop = threading.Event()
         self._is_driver = False
-        self.should_warn_of_reuse = False
-        """True from `ray.shutdown()` until the warning that this recorder's client is used again."""
+        self._switching = threading.RLock()
+        """Held while the threads are started or stopped."""
+        self._start()
+
+    def _start(self) -> None:
+        self._stop = threading.Event()
         self._stall_watcher = threading.Thread(target=self._record_stalls, name="record stalls", daemon=True)
         self._thread = threading.Thread(target=self._send_for_ever, name="record", daemon=True)
         self._thread.start()
         _RECORDERS[self._name] = self
+
+    def resume(self) -> None:
+        """Undoes `close`, for a client that is used again."""
+        with self._switching:
+            if self.closed:
+                self._start()
 
     @property
     def closed(self) -> bool:
@@ -122,7 +178,8 @@ class RemoteRecorder:
 
     def is_for(self, actor: Any) -> bool:
         """Whether this recorder sends its rows to `actor`. Each run of a group has its own actor."""
-        return not self.closed and connection() == self._connection and bool(self._actor == actor)
+        is_current = not self.closed and not self._has_run_ended and connection() == self._connection
+        return is_current and bool(self._actor == actor)
 
     def now_ns(self) -> int:
         return max(self._clock.now_ns(), self._corrected_at_ns)
@@ -136,13 +193,6 @@ class RemoteRecorder:
         return self._name
 
     def record(self, frame: str, row: Row) -> None:
-        if self.should_warn_of_reuse and frame == "ops" and connection() is not None:
-            self.should_warn_of_reuse = False
-            LOG.warning(
-                "store=%s this client was created before ray.shutdown(), so its operations are not recorded, and the "
-                "run's linearizability check may fail: connect again to get a new client",
-                self.group,
-            )
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
         if row.get("t_intended") is not None:
             self._is_driver = True
@@ -179,33 +229,83 @@ class RemoteRecorder:
         second sends an empty message, which withdraws the announcement. The third sends nothing, unless a heartbeat is
         due.
         """
-        with self._sending, contextlib.suppress(RayError):
+        with self._sending, IN_USE, contextlib.suppress(RayError, HeadUnreachable, UnsupportedEnvironment):
+            if connection() != self._connection and not has_left_ray():
+                if connection() is None:
+                    return  # the rows wait for the next `ray.init()`
+                self._reconnect()
             is_waiting = has_unfinished_writes(self.group)  # first, because a write may end meanwhile
-            is_at_work, self._has_worked = is_waiting or self._has_worked, False
-            rows, dropped = self._rows.take(), Counter(self._rows.dropped())
-            announced_more, self._more_may_come = self._more_may_come, is_at_work and not is_last
-            newly_dropped, self._dropped = dropped - self._dropped, dropped
-            if connection() != self._connection:
-                return  # the run belonged to an earlier Ray connection
-            if time.monotonic() >= self._compare_at_s:
-                with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
-                    self._compare()
-            has_news = rows or newly_dropped or announced_more != self._more_may_come
-            if has_news or time.monotonic() >= self._heartbeat_at_s:
-                # The arguments of `append` in cluster/recorder.py.
-                batch = rows, dict(newly_dropped), boot_id(), self._bound_ns, self._name, self._more_may_come
-                if self._heartbeat_at_s < math.inf:  # `begin_heartbeats` has turned heartbeats on
-                    self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
-                    sent = self._actor.append_with_heartbeat.remote(*batch)
-                else:
-                    sent = self._actor.append.remote(*batch)
-                result_of(sent, SEND_TIMEOUT_S)
+            has_worked, self._has_worked = self._has_worked, False
+            announced_more, self._more_may_come = self._more_may_come, (is_waiting or has_worked) and not is_last
+            batch = self._take_batch()
+            has_news = bool(batch.written or batch.dropped) or announced_more != batch.more_may_come
+            if has_left_ray():
+                if has_news:
+                    self._forward(batch, has_worked)
+                return
+            if not self._has_run_ended and (has_news or time.monotonic() >= self._heartbeat_at_s):
+                self._append(batch)
+            if self._has_run_ended and has_worked:
+                self._report_gap_to_newer_run()
+
+    def _take_batch(self) -> RowBatch:
+        if time.monotonic() >= self._compare_at_s and not (self._has_run_ended or has_left_ray()):
+            with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
+                self._compare()
+        rows, dropped = self._rows.take(), Counter(self._rows.dropped())
+        newly_dropped, self._dropped = dropped - self._dropped, dropped
+        return RowBatch(rows, dict(newly_dropped), boot_id(), self._bound_ns, self._name, self._more_may_come)
+
+    def _append(self, batch: RowBatch) -> None:
+        """Calls the recorder actor, whose end is the end of the run. Raises RayError."""
+        try:
+            if self._heartbeat_at_s < math.inf:  # `begin_heartbeats` has turned heartbeats on
+                self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
+                sent = self._actor.append_with_heartbeat.remote(*batch)
+            else:
+                sent = self._actor.append.remote(*batch)
+            result_of(sent, SEND_TIMEOUT_S)
+        except ACTOR_ENDED:
+            self._has_run_ended = True
+
+    def _forward(self, batch: RowBatch, has_worked: bool) -> None:
+        """Sends the batch through a server on this node. If that fails, the next batch reports the rows as dropped."""
+        data = encode_forwarded(self._clock, has_worked, batch)
+        if not call_local_server(self.group, IpcKind.ROWS, data, SEND_TIMEOUT_S):
+            self._dropped -= Counter(batch.dropped)
+            for frame, lines in batch.written:
+                self._rows.count_dropped(frame, lines.row_count)
+
+    @head_timeout(SEND_TIMEOUT_S)
+    def _reconnect(self) -> None:
+        """Finds this run's recorder actor on the new Ray connection, or finds that the run has ended."""
+        name, actor, clock = connection(), find_actor(recorder_name(self.group)), None
+        if actor is not None:
+            with contextlib.suppress(*ACTOR_ENDED):
+                clock, _ = result_of(actor.join.remote(), SEND_TIMEOUT_S)
+        self._actor, self._connection, self._has_run_ended = actor, name, not self._clock.is_of(clock)
+
+    @head_timeout(SEND_TIMEOUT_S)
+    def _report_gap_to_newer_run(self) -> None:
+        """A newer run cannot take these rows, whose times and hashes are the old run's. Without the gap, a read of one
+        of this client's writes would look like a violation."""
+        if (newer := find_actor(recorder_name(self.group))) is None:
+            return
+        result_of(newer.append.remote(*RowBatch([], {}, boot_id(), 0, self._name, more_may_come=True)), SEND_TIMEOUT_S)
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning(
+                "store=%s this client connected during an earlier run, so its operations are not recorded, and the "
+                "present run reports a gap: connect again to get a new client",
+                self.group,
+            )
 
     def close(self) -> None:
         """Sends the buffered rows and stops the thread."""
-        self._stop.set()
-        self._wakeup.wake()
-        self._thread.join(SEND_TIMEOUT_S)
+        with self._switching:
+            self._stop.set()
+            self._wakeup.wake()
+            self._thread.join(SEND_TIMEOUT_S)
         self.flush()
 
     def _record_open_work(self) -> None:
@@ -216,14 +316,16 @@ class RemoteRecorder:
     def _record_stalls(self) -> None:
         """Runs in a thread of its own, because the sending thread also waits for the recorder."""
         gauge, due_s = StallGauge(), time.monotonic() + STALL_CHECK_S
-        while not self._stop.wait(STALL_CHECK_S):
+        stop = self._stop  # `resume` replaces it
+        while not stop.wait(STALL_CHECK_S):
             if (stall := gauge.check(due_s)).ms >= STALL_MS_MIN:
                 details = {"process": "driver", **stall._asdict()}
                 self.record("events", {"time": self.now_ns(), "kind": STALL, "details": details})
             due_s = time.monotonic() + STALL_CHECK_S
 
     def _send_for_ever(self) -> None:
-        while not self._stop.is_set():
+        stop = self._stop  # `resume` replaces it
+        while not stop.is_set():
             self._wakeup.wait(SEND_INTERVAL_S)
             if self._is_driver and self._stall_watcher.ident is None:
                 self._stall_watcher.start()
@@ -265,13 +367,18 @@ def closing_recorders(group: str) -> Iterator[None]:
 
 def _close_at_disconnect() -> None:
     """Runs at `ray.shutdown()`: ends the operations in flight, and then sends the last rows. A write that took effect
-    without a row would make the run look non-linearizable."""
+    without a row would make the run look non-linearizable.
+
+    An exiting worker keeps its clients, for its leases and exit handlers. Its writes in flight are announced instead.
+    """
     for recorder in _recorders():
-        if not recorder.closed:
-            if not is_worker():  # an exiting worker still needs its clients, to release its leases
-                end_clients(recorder.group, keep_unflushed=True)
+        if recorder.closed:
+            continue
+        if is_worker():
+            recorder._send(is_last=not has_unfinished_writes(recorder.group))
+        else:
+            end_clients(recorder.group, keep_unflushed=True)
             recorder.close()
-            recorder.should_warn_of_reuse = True
 
 
 def _flush_at_exit() -> None:

@@ -15,10 +15,11 @@ import atexit
 import math
 import os
 import threading
+import time
 from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from raft_actors import client
 from raft_actors.checks import TIMEOUT
@@ -33,10 +34,14 @@ from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.errors import ClientClosed, OperationError
-from raft_actors.network.actors import DIRECT
+from raft_actors.network.actors import DIRECT, is_worker
+from raft_actors.network.disconnecting import before_disconnect
 from raft_actors.recording.calls import CallRecords
 
 T = TypeVar("T")
+
+LAST_WRITES_S: Final = 1.0
+"""Seconds that an exiting worker waits for the writes that its task or actor has left in flight."""
 
 
 @dataclass(slots=True)
@@ -45,6 +50,13 @@ class _Entry:
 
     group_client: GroupClient
     users: int
+
+
+@runtime_checkable
+class _Resumable(Protocol):
+    """A recorder that stops when its clients' group client is closed for them (remote_recorder.py)."""
+
+    def resume(self) -> None: ...
 
 
 class _Process:
@@ -85,6 +97,8 @@ class SharedClient:
         self._closed = False
         self.require_usable: Callable[[], None] = lambda: None
         """Called each time that this client needs another group client, and may raise to prevent that."""
+        self.on_acquired: Callable[[], None] = lambda: None
+        """Called each time that this client has got another group client, as after `ray.shutdown()`."""
 
     def get(self) -> GroupClient:
         """Returns the group client. Raises `ClientClosed` after `close`, and what `require_usable` and `make` raise."""
@@ -105,6 +119,7 @@ class SharedClient:
                 entry = _process.entries[self._key] = _Entry(group_client, 0)
             entry.users += 1
             self._held = _process, entry.group_client
+            self.on_acquired()
             return entry.group_client
 
     def explained(self, failure: OperationError) -> OperationError:
@@ -159,7 +174,10 @@ def share_client(
 
         return GroupClient(group, servers, hung_calls=HungCalls(group))
 
-    return SharedClient(group, make, sharing_key=records.label or "") if faults else SharedClient(group, make)
+    shared = SharedClient(group, make, sharing_key=(records.label or "") if faults else None)
+    if isinstance(records.recorder, _Resumable):
+        shared.on_acquired = records.recorder.resume
+    return shared
 
 
 class Requester:
@@ -270,6 +288,14 @@ def close_all() -> None:
             entry.group_client.close()
 
 
+def _finish_writes_of_worker() -> None:
+    """Runs before a worker loses Ray, and with it the members on other nodes."""
+    until_s = time.monotonic() + LAST_WRITES_S
+    for entry in _process.entries.copy().values() if is_worker() else ():
+        while entry.group_client.has_unfinished_writes and time.monotonic() < until_s:
+            time.sleep(0.001)
+
+
 def before_exit(hook: Callable[[], None]) -> None:
     """Run `hook` at exit, while the group clients still work. With `atexit` that would depend on the order of
     imports."""
@@ -290,5 +316,6 @@ def _reset_after_fork() -> None:
     _process = _Process()
 
 
+before_disconnect(_finish_writes_of_worker)
 atexit.register(close_at_exit)
 os.register_at_fork(after_in_child=_reset_after_fork)

@@ -29,6 +29,7 @@ from raft_actors.client.remote_recorder import (
     LOG,
     SEND_INTERVAL_S,
     closing_recorders,
+    decode_forwarded,
 )
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
@@ -193,6 +194,15 @@ class RunRecorder:
         *_, sender, _ = arguments
         self.append(*arguments)
         self._last_seen[sender] = self._writer.now_ns()
+
+    def append_forwarded(self, *fragments: bytes) -> bool:
+        """Takes the rows of an exiting worker from the server that forwards them. Returns True."""
+        clock, has_worked, batch = decode_forwarded(b"".join(fragments))
+        if clock.is_of(self._writer.clock):
+            self.append(*batch)
+        elif has_worked:  # the worker belongs to an earlier run
+            self._unfinished.add(batch.sender)
+        return True
 
     def _record_last_seen(self, silent_s: float) -> None:
         """Writes an event for each process that has been silent for so long. A later event overrides an earlier one."""

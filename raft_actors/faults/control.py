@@ -37,7 +37,7 @@ from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S, ASK_S
 from raft_actors.faults.validation import MILLISECONDS
-from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
+from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_dead_connection
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
 from raft_actors.network.priority import with_priority_if_needed
@@ -69,7 +69,7 @@ class ActorLink:
         self._actor = actor
 
     def begin(self, method: str, *arguments: Any) -> Callable[[], Any]:
-        reject_in_a_fork()
+        reject_dead_connection()
         return partial(self._answer, getattr(self._actor, method).remote(*arguments))
 
     @head_timeout()

@@ -63,6 +63,10 @@ class Totals:
         self._gone: dict[Message, dict[str, int]] = {}
         """The summed counts of the processes that no longer fit in `_by_process`."""
 
+    def has_newer(self, report: Report) -> bool:
+        """Whether a later report of the same process has overtaken this one."""
+        return self._by_process.get(report.process, report).number > report.number
+
     def take(self, report: Report) -> Report | None:
         """Returns the process's previous report, if any."""
         previous = self._by_process.pop(report.process, None)
@@ -289,6 +293,8 @@ class FaultLog:
 
     def take(self, report: Report) -> None:
         """Adds what a process has counted since its previous report, and judges the faults that this concerns."""
+        if self.totals.has_newer(report):
+            return
         previous = self.totals.take(report)
         concerned: dict[str, Fault] = {}
         for rule_id, (reached, touched) in _since(previous.rule_counts if previous else {}, report.rule_counts):

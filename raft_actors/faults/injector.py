@@ -316,7 +316,9 @@ class FaultInjector:
         if report.version == self._version:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LONG_POLL_S), self._changed:
-                    await self._changed.wait_for(lambda: self._version != report.version)
+                    await self._changed.wait_for(
+                        lambda: self._version != report.version or self._subscribers.of(report.process) is None
+                    )
             self._subscribers.answered(subscriber)
         return Orders(
             version=self._version,
@@ -330,13 +332,16 @@ class FaultInjector:
             await asyncio.sleep(TICK_S)
             self._subscribers.tick()
 
-    async def leave(self, process: str) -> None:
-        """Unsubscribes the process and keeps its counts.
+    async def leave(self, report: Report) -> None:
+        """Unsubscribes a process and keeps its counts.
 
         Args:
-            process: The process, as its reports name it.
+            report: The process's identity and last counts.
         """
-        self._subscribers.forget(process)
+        self._fault_log.take(report)
+        self._subscribers.forget(report.process)
+        async with self._changed:
+            self._changed.notify_all()  # the process waits for the end of its poll before it disconnects from Ray
 
     def _forget_killed(self, node_id: str, pid: int) -> None:
         self._subscribers.forget_pid(node_id, pid)

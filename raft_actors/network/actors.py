@@ -13,6 +13,7 @@ wait for an answer with a timeout; and the wire.
 from __future__ import annotations
 
 import os
+import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +38,13 @@ from ray.exceptions import (
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
 from raft_actors.network import ray_internals
-from raft_actors.network.disconnecting import IN_USE, IS_DISCONNECTING, around_disconnect
+from raft_actors.network.disconnecting import (
+    IN_USE,
+    IS_DISCONNECTING,
+    around_disconnect,
+    run_hooks,
+    wait_for_other_threads,
+)
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.network.pending import Dropped, ignore_drop
@@ -62,6 +69,8 @@ ACTOR_ENDED: Final = (ActorDiedError, OutOfMemoryError, ActorUnschedulableError,
 ACTOR_DOWN: Final = (*ACTOR_ENDED, RayActorError)
 """Also includes an actor that is restarting or cannot be reached."""
 
+LEFT_RAY: Final = "Ray has disconnected this worker, because the worker is exiting"
+
 _is_forked_from_ray = False
 """Whether this process was forked from a connected process. Ray's threads and locks do not survive a fork: Ray still
 reports a connection, but every call would hang, even `ray.init` and `ray.shutdown`."""
@@ -70,23 +79,31 @@ _worker_connection: str | None = None
 first call. Without the cache, an exit handler would ask Ray for the worker's id after shutdown, and Ray kills a worker
 for that."""
 _has_left_ray = False
-"""Whether this is an exiting worker, whose connection ends before Python's exit handlers run."""
+"""Whether Ray has told this worker to exit."""
 
 
-def leave_ray() -> None:
-    """Call this at exit, when a worker can no longer use Ray."""
+def _leave_ray() -> None:
+    """The steps of disconnecting.py, for a worker that is about to exit."""
     global _has_left_ray  # noqa: PLW0603 - what the process is, and stays
-    _has_left_ray = _worker_connection is not None
+    if not has_left_ray():  # an actor's instance may be freed only during the exit handlers
+        run_hooks()
+        _has_left_ray = True
+        wait_for_other_threads()
 
 
 def has_left_ray() -> bool:
-    """Whether this worker is exiting and can no longer use Ray, though its connection was good until now."""
-    return _has_left_ray
+    """Whether this is an exiting worker. Ray still reports a connection, but a call may end the process at once.
+
+    Ray does not announce every exit, so the end of the main thread counts too.
+    """
+    # From Python 3.12 on, the main thread counts as alive until the thread pools have finished. The flag comes earlier.
+    is_exiting = _has_left_ray or getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
+    return is_exiting and (_worker_connection is not None or ray_internals.is_worker_process())
 
 
 def is_worker() -> bool:
     """Whether this process is a worker that can use Ray. False before its first `connection()`."""
-    return _worker_connection is not None and not (_is_forked_from_ray or _has_left_ray)
+    return _worker_connection is not None and not (_is_forked_from_ray or has_left_ray())
 
 
 @cache
@@ -116,7 +133,7 @@ def connection() -> str | None:
 
 def _connection() -> str | None:
     global _worker_connection  # noqa: PLW0603 - what the process is, and stays
-    if _is_forked_from_ray or _has_left_ray or not ray.is_initialized():
+    if _is_forked_from_ray or has_left_ray() or not ray.is_initialized():
         return None
     if _worker_connection is not None:
         return _worker_connection
@@ -130,6 +147,7 @@ def _connection() -> str | None:
         return None
     if ray_internals.is_worker_process():
         _worker_connection = name
+        ray_internals.before_worker_exit(_leave_ray)
     return name
 
 
@@ -149,7 +167,7 @@ def this_node_id() -> str:
 def require_ray() -> None:
     """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker."""
     require_supported_system()
-    reject_in_a_fork()
+    reject_dead_connection()
     if ray_internals.is_ray_client():
         raise UnsupportedEnvironment(
             "this process is connected through Ray Client (ray://), where only start, connect, status and "
@@ -161,13 +179,15 @@ def require_ray() -> None:
         raise UnsupportedEnvironment("no Ray in this process: call ray.init() or ray.init(address='auto') first")
 
 
-def reject_in_a_fork() -> None:
-    """Raises `UnsupportedEnvironment` in a fork of a connected process, where every call to Ray would hang."""
+def reject_dead_connection() -> None:
+    """Raises `UnsupportedEnvironment` where Ray reports a connection, but a call would hang or end the process."""
     if _is_forked_from_ray:
         raise UnsupportedEnvironment(
             "this process was forked from one that was connected to Ray, and cannot use that connection; nothing was "
             "done: start it with multiprocessing.get_context('spawn'), or call ray.init() only after the fork"
         )
+    if has_left_ray():
+        raise UnsupportedEnvironment(f"{LEFT_RAY}; nothing was done: make this call before the task or the actor ends")
 
 
 @lru_cache(maxsize=1)
@@ -205,7 +225,7 @@ def head_failure(outcome: Outcome) -> HeadUnreachable | None:
 def find_actor(name: str) -> Any:
     """Returns the handle of our actor with this name, or None if there is none. Raises `RayError` if the lookup fails,
     and `UnsupportedEnvironment`."""
-    reject_in_a_fork()
+    reject_dead_connection()
     try:
         return ask_head(lambda: ray.get_actor(name, namespace=NAMESPACE))
     except (ValueError, AssertionError):  # Ray asserts if the creator was killed before Ray had the class
@@ -214,7 +234,7 @@ def find_actor(name: str) -> Any:
 
 def actor_names() -> list[str]:
     """Returns the names of all our live or restarting actors. Raises what `find_actor` does."""
-    reject_in_a_fork()
+    reject_dead_connection()
     rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
     return [row["name"] for row in rows if row["namespace"] == NAMESPACE]
 
@@ -270,7 +290,7 @@ def inherited_environment() -> Mapping[str, Any]:
 
     Raises `UnsupportedEnvironment`.
     """
-    reject_in_a_fork()
+    reject_dead_connection()
     if not ray.is_initialized():
         return {}
     inherited: Mapping[str, Any] = ray.get_runtime_context().runtime_env

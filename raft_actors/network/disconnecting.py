@@ -11,6 +11,9 @@ cluster, `around_disconnect` takes three steps before Ray disconnects:
 A background thread enters `IN_USE`, checks `connection()`, and only then calls Ray. So does a public call, through
 `head_timeout`. If the thread has entered before step 2, step 3 waits for it. Otherwise the thread finds no connection.
 Nothing here takes a lock, because a signal handler may call the store.
+
+A worker loses Ray earlier: after its last task, and before Python's exit handlers. A later call would end the process
+without those handlers. So a worker takes the same three steps at that point (`_leave_ray` in actors.py).
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ IN_USE: Final = _InUse()
 
 
 def before_disconnect(hook: Callable[[], None]) -> None:
-    """Runs `hook` at each shutdown of Ray, once this process has used a cluster."""
+    """Runs `hook` at each shutdown of Ray and before a worker exits, once this process has used a cluster."""
     _HOOKS.append(hook)
 
 
@@ -64,15 +67,19 @@ def run_hooks() -> None:
             LOG.exception("raft-actors could not finish its work before ray.shutdown(): fix the error below")
 
 
+def wait_for_other_threads() -> None:
+    until_s = time.monotonic() + WAIT_S
+    this_thread = {threading.get_ident()}  # a signal handler may shut Ray down inside this thread's own block
+    while set(_USES) - this_thread and time.monotonic() < until_s:
+        time.sleep(0.001)
+
+
 @contextlib.contextmanager
 def around_disconnect() -> Iterator[None]:
     run_hooks()
     IS_DISCONNECTING.set()
     try:
-        until_s = time.monotonic() + WAIT_S
-        this_thread = {threading.get_ident()}  # a signal handler may shut Ray down inside this thread's own block
-        while set(_USES) - this_thread and time.monotonic() < until_s:
-            time.sleep(0.001)
+        wait_for_other_threads()
         yield
     finally:
         IS_DISCONNECTING.clear()

@@ -22,6 +22,7 @@ import os
 import random
 import re
 import socket
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial, reduce
@@ -440,6 +441,56 @@ def wrap_disconnect(decorator: Callable[[Any], Any]) -> None:
     """Decorates the step of `ray.shutdown` that ends the connection. Ray has no hook for its shutdown."""
     if (found := DISCONNECT.find()) is not None:
         load_place("ray._private.worker").disconnect = decorator(found[0])
+
+
+WORKER_EXIT: Final = Ability(
+    "ray._private.function_manager:FunctionActorManager.increase_task_counter",
+    "ray._private.function_manager:FunctionActorManager.get_task_counter",
+    "ray._private.function_manager:FunctionActorManager.get_execution_info",
+    "ray._private.worker:global_worker.actors",
+    loss="a worker that exits may skip its exit handlers, and leave a gap in a recorded run",
+)
+
+
+@cache
+def before_worker_exit(hook: Callable[[], None]) -> None:
+    """Runs `hook` when this worker has finished its last task or its actor, and still has Ray. Ray has no such hook."""
+    if WORKER_EXIT.find() is not None:
+        _after_last_task(hook)
+        _after_actor(hook)
+
+
+def _after_last_task(hook: Callable[[], None]) -> None:
+    """Ray counts the tasks of a function that has `max_calls`, which is 1 by default for a function with a GPU. The
+    task's caller gets the result afterwards."""
+    manager_class = load_place("ray._private.function_manager").FunctionActorManager
+    count_task = manager_class.increase_task_counter
+
+    def count_task_and_run_hook(manager: Any, *function: Any) -> None:
+        count_task(manager, *function)
+        try:
+            if manager.get_task_counter(*function) == manager.get_execution_info(None, *function).max_calls:
+                hook()
+        except Exception:  # the task has ended, and must keep its result
+            LOG.exception("raft-actors could not finish its work before this worker exits: fix the error below")
+
+    manager_class.increase_task_counter = count_task_and_run_hook
+
+
+def _after_actor(hook: Callable[[], None]) -> None:
+    """After an actor's `__ray_shutdown__`, Ray pops the instance from a dict."""
+
+    class Actors(dict[Any, Any]):
+        def pop(self, *arguments: Any) -> Any:
+            instance = super().pop(*arguments)
+            if hasattr(type(instance), "__del__"):  # the user's code, which may still call the store
+                weakref.finalize(instance, hook)
+            else:
+                hook()
+            return instance
+
+    worker = load_place("ray._private.worker").global_worker
+    worker.actors = Actors(worker.actors)
 
 
 RAY_CLIENT: Final = Ability(

@@ -65,6 +65,8 @@ class IpcKind(IntEnum):
     """From a server that is not attached, and so cannot say this in an `APPLY_ANSWER`."""
     HUNG_CALL = 26
     """From a server's watchdog, on a connection of its own. Payload: a sentence in UTF-8, or none."""
+    ROWS = 27
+    """From a client that has lost Ray: recorded rows, which the server forwards unread (client/remote_recorder.py)."""
 
 
 PROPOSE_KINDS: Final = {

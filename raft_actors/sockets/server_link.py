@@ -26,7 +26,7 @@ from typing import Final, NoReturn
 from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks
 from raft_actors.protocol.codec import Malformed
-from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
+from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.system import SEND_FLAGS, connect, same_user, send_without_waiting
 
 READ_BYTES: Final = 256 * 1024
@@ -83,6 +83,31 @@ def _raise_as(kind: type[Exception], failure: OSError) -> NoReturn:
     if failure.errno is None:
         raise failure
     raise kind from failure
+
+
+def call_once(address: str, kind: IpcKind, payload: bytes, timeout_s: float) -> bool:
+    """Makes one call on a connection of its own, without a thread, and returns whether the server has answered it.
+
+    Raises `NotSent` if the call has certainly not run.
+    """
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise NotSent
+    until_s = time.monotonic() + timeout_s
+    try:
+        connected = _connect(address)
+        connected.settimeout(timeout_s)
+        connected.sendall(encode_frame(kind, 0, payload), SEND_FLAGS)
+    except OSError as failure:
+        raise NotSent from failure  # a server ignores half a frame
+    reader = FrameReader()
+    with connected, contextlib.suppress(OSError, Malformed):
+        while (left_s := until_s - time.monotonic()) > 0:
+            connected.settimeout(left_s)
+            if not (data := connected.recv(DIRECT_READ_BYTES)):
+                break
+            if frames := list(reader.feed(data)):
+                return frames[0].kind is IpcKind.ANSWER
+    return False
 
 
 class _DirectConnection:

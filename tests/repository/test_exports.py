@@ -22,7 +22,7 @@ from raft_actors.kv.durable_actors import store
 
 PACKAGES = [raft_actors, kv, kv.admin, kv.errors, kv.types, analysis, faults]
 PUBLIC = {f"{package.__name__}.{name}": getattr(package, name) for package in PACKAGES for name in package.__all__}
-INTERNAL = {"RaftConfig.core", "FaultInjector.subscribe"}
+INTERNAL = {"RaftConfig.core", "FaultInjector.subscribe", "FaultInjector.leave"}
 """Methods that only our own modules call."""
 
 

@@ -167,6 +167,8 @@ class Report:
     rule_counts: RuleCounts = field(default_factory=dict)
     """The result of `Plan.rule_counts`."""
     held: tuple[HeldCall, ...] = ()
+    number: int = 0
+    """Rises with each report of the process. Ray may run the injector's calls out of order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,11 +21,14 @@ Every process polls for its rules and has no method to receive them. So a group 
 them, and a client in a driver, which is no actor, subscribes like any other process. Messages wait for the first
 answer, so that a process that starts during a partition does not talk across it. An injector's faults end when it dies
 or when the process reconnects to Ray.
+
+Each poll carries the counts of the messages so far. The last counts go out when the process unsubscribes: when the
+wire closes, and before the process loses Ray.
 """
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 import logging
 import os
 import queue
@@ -41,13 +44,21 @@ from random import Random
 from typing import Any, Final
 
 import ray
-from ray.exceptions import RayError
 
 from raft_actors.clock import TimedQueue, Wakeup, monotonic_ms
 from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit
-from raft_actors.network.actors import ACTOR_ENDED, Begin, Ended, connection, find_actor, require_ray
+from raft_actors.network.actors import (
+    ACTOR_ENDED,
+    Begin,
+    Ended,
+    connection,
+    find_actor,
+    head_timeout,
+    require_ray,
+)
+from raft_actors.network.disconnecting import IN_USE, before_disconnect
 from raft_actors.network.names import faults_name
 from raft_actors.network.pending import CallLost, Dropped, ignore_drop
 
@@ -295,6 +306,8 @@ INJECTOR_POLL_S: Final = 0.3
 """Seconds between two lookups while the injector is missing or does not answer."""
 ANSWER_S: Final = 5.0
 """How long the injector may take; it answers within `injector.LONG_POLL_S`."""
+LAST_REPORT_S: Final = 0.8 * CLOSE_S
+"""How long a process waits for the injector to confirm its last counts."""
 
 
 def subscribe(group: str, node: Node) -> FaultyWire:
@@ -318,16 +331,21 @@ class _Subscriber:
         self._process = secrets.token_hex(8)
         self._connection: str | None = None
         """The Ray connection last seen."""
+        self._left_connection: str | None = None
+        """The Ray connection on which this subscriber has unsubscribed."""
         self._version = 0
         """The version of the orders in force; 0 before this injector's first orders."""
         self._injector: Any = None
+        self._report_numbers = itertools.count(1)
+        _SUBSCRIBERS[self._process] = self
 
     def run(self) -> None:
         is_first_poll = True
         while not self._wire.closed:
             answered = False
             try:
-                answered = self._is_connected() and self._poll()
+                with IN_USE:
+                    answered = self._is_connected() and self._poll()
             except Exception as failure:  # survive any error of Ray: the node's messages may wait for this thread
                 log.debug("%s: asking the injector failed: %r", self._wire.node, failure)
             if is_first_poll and not answered:  # the injector is missing or stalled: release the waiting messages
@@ -335,9 +353,20 @@ class _Subscriber:
             is_first_poll = False
             if not answered:
                 wait((self._wire.end,), INJECTOR_POLL_S)
-        with contextlib.suppress(RayError, RuntimeError, OSError):
-            if self._is_connected() and self._injector is not None:  # a new connection clears the injector
-                self._injector.leave.remote(self._process)
+        del _SUBSCRIBERS[self._process]
+        wait(self.leave(), LAST_REPORT_S)
+
+    def leave(self) -> list[Future[Any]]:
+        """Sends the last counts on this Ray connection. Returns the call's future, or none without an injector."""
+        try:
+            with head_timeout(LAST_REPORT_S):
+                if (present := connection()) not in (None, self._left_connection):
+                    self._left_connection = present
+                    injector = self._injector if present == self._connection else find_actor(self._name)
+                    return [] if injector is None else [injector.leave.remote(self._report()).future()]
+        except Exception as failure:  # no error of Ray may fail a client's `close`
+            log.debug("%s: sending the counts failed: %r", self._wire.node, failure)
+        return []
 
     def _is_connected(self) -> bool:
         """Whether Ray is connected. Forgets an injector that was found over an earlier connection."""
@@ -345,7 +374,7 @@ class _Subscriber:
         if present is not None and self._connection not in (None, present):  # the process has reconnected to Ray
             self._forget()
         self._connection = present or self._connection
-        return present is not None
+        return present not in (None, self._left_connection)
 
     def _forget(self) -> None:
         """Forgets the injector, and ends its faults."""
@@ -359,17 +388,7 @@ class _Subscriber:
             if self._injector is None:
                 return False
             self._version = 0
-        report = Report(
-            node=self._wire.node,
-            process=self._process,
-            pid=os.getpid(),
-            node_id=ray.get_runtime_context().get_node_id(),
-            version=self._version,
-            counts=tuple(self._wire.counts()),
-            rule_counts=self._wire.rule_counts(),
-            held=self._wire.held(),
-        )
-        answer = self._injector.subscribe.remote(report).future()
+        answer = self._injector.subscribe.remote(self._report()).future()
         wait((answer, self._wire.end), ANSWER_S, FIRST_COMPLETED)
         if not answer.done():
             return False  # the injector is stalled and its last orders stay in force, or the wire is closed
@@ -381,6 +400,19 @@ class _Subscriber:
         self._apply_orders(orders)
         return True
 
+    def _report(self) -> Report:
+        return Report(
+            node=self._wire.node,
+            process=self._process,
+            number=next(self._report_numbers),
+            pid=os.getpid(),
+            node_id=ray.get_runtime_context().get_node_id(),
+            version=self._version,
+            counts=tuple(self._wire.counts()),
+            rule_counts=self._wire.rule_counts(),
+            held=self._wire.held(),
+        )
+
     def _apply_orders(self, orders: Orders) -> None:
         if not self._version:  # these are this injector's first orders
             self._wire.seed(orders.seed)
@@ -389,3 +421,16 @@ class _Subscriber:
         for number, arrive in orders.ended.items():
             self._wire.end_held(number, arrive)
         self._version = orders.version
+
+
+_SUBSCRIBERS: Final[dict[str, _Subscriber]] = {}
+"""The subscribers of this process's open wires."""
+
+
+def _leave_all() -> None:
+    """Runs before this process loses Ray. Its wires stay open, with their rules, because it may still use them."""
+    wait([call for subscriber in _SUBSCRIBERS.copy().values() for call in subscriber.leave()], LAST_REPORT_S)
+
+
+before_disconnect(_leave_all)
+os.register_at_fork(after_in_child=_SUBSCRIBERS.clear)  # the parent keeps their threads

@@ -112,6 +112,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
     internals.PROCESS_MODE: connection,
     internals.DISCONNECT: lambda: internals.wrap_disconnect(lambda each: each),
+    internals.WORKER_EXIT: lambda: internals.before_worker_exit(lambda: None),
     internals.RAY_CLIENT: connection,
     internals.QUIET_GET: lambda: result_of(ray.put(1), PATIENCE_S),
     internals.METHOD_OPTIONS: lambda: kv.start(STORE),

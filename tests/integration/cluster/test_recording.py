@@ -86,10 +86,27 @@ puts = [store.submit_put(f"q/{number}", bytes(20_000)) for number in range(300)]
 ray.shutdown()
 assert all(put.done() for put in puts)
 ray.init(address=sys.argv[1], log_to_driver=False)
-store.get("first")
-print("with a new client", file=sys.stderr, flush=True)
+with store.mark_step(connection=2):
+    store.put("again", 0)
 kv.connect(sys.argv[2], timeout_s=30.0).put("last", 0)
+ray.shutdown()
+ray.init(address=sys.argv[1], log_to_driver=False)
+store.put("third", 0)
 """
+OUTLIVING_DRIVER = """
+import sys, ray
+from raft_actors import kv
+ray.init(address=sys.argv[1], log_to_driver=False)
+store = kv.connect(sys.argv[2], timeout_s=60.0)
+store.put("old", 0)
+if sys.argv[3] == "reconnects":
+    ray.shutdown()
+print("waiting", flush=True)
+input()
+ray.init(address=sys.argv[1], log_to_driver=False, ignore_reinit_error=True)
+store.put("unrecorded", 0)
+"""
+"""A driver whose client is still in use after the store has begun another run."""
 
 
 class TestARun:
@@ -191,34 +208,42 @@ class TestARun:
         assert (verdict.judgement.value, verdict.reasons, verdict.call_count) == ("ok", (), 31)
 
     @pytest.mark.slow_cluster
-    def test_close_sends_the_rows_of_a_worker_that_ends_with_its_task(
+    def test_writes_in_flight_at_ray_shutdown_and_after_the_next_init_have_rows(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
-        @ray.remote(num_cpus=0, max_calls=1)
-        def write(store: kv.Client) -> None:
-            for number in range(30):
-                store.put("count", number)
-            store.close()
-
-        with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
-            ray.get(write.remote(store), timeout=PATIENCE_S)
-        kv.shutdown(group_name)
-        run = analysis.load_run(*recorded(tmp_path))
-        assert (len(run.ops), run.gaps) == (30, [])
-
-    @pytest.mark.slow_cluster
-    def test_writes_in_flight_at_ray_shutdown_have_rows(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir, record_dir=str(tmp_path)) as store:
             command = [sys.executable, "-c", DISCONNECTING_DRIVER, ray.get_runtime_context().gcs_address, group_name]
             ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
             assert ended.returncode == 0, ended.stderr
-            store.get_many(["last", *(f"q/{number}" for number in range(300))])
+            store.get_many(["again", "last", "third", *(f"q/{number}" for number in range(300))])
         kv.shutdown(group_name)
-        warnings = [part.count("are not recorded") for part in ended.stderr.split("with a new client")]
-        assert warnings == [1, 0]
+        assert "are not recorded" not in ended.stderr
         run = analysis.load_run(*recorded(tmp_path))
-        assert (run.ops["op"] == "put").sum() == 302
+        assert ((run.ops["op"] == "put").sum(), run.gaps) == (304, [])
+        assert {"step_start", "step_end"} <= set(run.events["kind"])
         assert analysis.check_run(run).judgement.value == "ok"
+
+    @pytest.mark.slow_cluster
+    @pytest.mark.parametrize("driver", ["reconnects", "stays connected"])
+    def test_a_client_of_an_earlier_run_leaves_a_gap_and_no_rows(
+        self, group_name: str, data_dir: str, tmp_path: Path, driver: str
+    ) -> None:
+        options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "start_timeout_s": PATIENCE_S}
+        kv.start(group_name, record_dir=str(tmp_path / "old"), **options).close()
+        command = [sys.executable, "-c", OUTLIVING_DRIVER, ray.get_runtime_context().gcs_address, group_name, driver]
+        pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        with subprocess.Popen(command, cwd=ROOT, text=True, **pipes) as client:
+            assert "waiting\n" in iter(client.stdout or ())
+            kv.shutdown(group_name)
+            with kv.start(group_name, record_dir=str(tmp_path / "new"), **options) as store:
+                store.put("unrecorded", 1)
+                _, errors = client.communicate("\n", timeout=100)
+                assert store.get("unrecorded") == 0, errors
+        kv.shutdown(group_name)
+        run = analysis.load_run(*recorded(tmp_path / "new"))
+        assert (list(run.ops["op"]), errors.count("are not recorded")) == (["put", "get"], 1)
+        assert "had connected in an earlier run" in run.gaps[0]
+        assert analysis.check_run(run).judgement is Judgement.UNKNOWN
 
     @pytest.mark.slow_cluster
     @pytest.mark.parametrize("is_answered", [True, False], ids=["answered", "unanswered"])

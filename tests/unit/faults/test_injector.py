@@ -42,6 +42,19 @@ def test_the_actor_answers_under_the_old_name_of_subscribers(injector: FaultInje
     asyncio.run(play())
 
 
+def test_a_poll_that_arrives_after_the_last_counts_does_not_undo_them(injector: FaultInjector) -> None:
+    def report(number: int) -> Report:
+        row: dict[str, int | str] = {"src": "c", "dst": "s0", "method": "submit", "part": "request", "offered": number}
+        return Report(node="c", process="a", pid=1, node_id="n", version=99, counts=(row,), number=number)
+
+    async def play() -> None:
+        await injector.leave(report(2))
+        await injector.subscribe(report(1))
+        assert [row["offered"] for row in await injector.counts()] == [2]
+
+    asyncio.run(play())
+
+
 def test_each_subscriber_of_a_node_draws_its_own_faults(injector: FaultInjector) -> None:
     async def seeds(each: FaultInjector, nodes: list[Node]) -> list[str]:
         reports = (Report(node=node, process=str(at), pid=1, node_id="n", version=0) for at, node in enumerate(nodes))

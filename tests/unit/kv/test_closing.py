@@ -117,10 +117,7 @@ class TestWhileAGrantIsInFlight:
         asyncio.run(main())
         self.assert_nothing_is_left(servers)
 
-    def test_an_exit_leaves_nothing(
-        self, store: kv.Client, servers: SlowServers, call: str, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(leases, "leave_ray", lambda: None)
+    def test_an_exit_leaves_nothing(self, store: kv.Client, servers: SlowServers, call: str) -> None:
         with ThreadPoolExecutor(1) as threads:
             threads.submit(CALLS[call], store)
             assert servers.was_asked.wait(LONG_S)
@@ -192,7 +189,6 @@ def test_a_cancelled_get_puts_its_item_back_first(
     store.queue("jobs").put("job")
     with monkeypatch.context() as patched:
         patched.setattr(type(store._requests), "acknowledge", slow_down)
-        patched.setattr(leases, "leave_ray", lambda: None)
         patched.setattr(leases.HeldLease, "_send_end", lambda lease, _: lease.mark_settled())  # no other wait helps
         asyncio.run(main())
         if ending == "exit":

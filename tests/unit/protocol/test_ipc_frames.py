@@ -67,6 +67,7 @@ class TestFormat:
             "STALLED": 24,
             "STOPPED": 25,
             "HUNG_CALL": 26,
+            "ROWS": 27,
         }
 
     def test_an_oversized_payload_fails_an_assertion(self) -> None:

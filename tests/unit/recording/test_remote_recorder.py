@@ -215,6 +215,33 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     client.close()
 
 
+@pytest.mark.parametrize(
+    ("case", "row_count", "gap"),
+    [("its run", 2, None), ("a failed call", 1, "dropped"), ("a newer run", 0, "had connected in an earlier run")],
+)
+def test_the_rows_of_a_worker_without_ray_are_forwarded_or_are_a_gap(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, case: str, row_count: int, gap: str | None
+) -> None:
+    monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
+    monkeypatch.setattr(recorder, "peers_of", lambda _: {})
+    monkeypatch.setattr(ray, "nodes", list)
+    monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
+    run = RunRecorder("g", "created", 1, str(tmp_path), {})
+    clock, fingerprinter = run.join()
+    client = RemoteRecorder("g", None, RunClock.start() if case == "a newer run" else clock, fingerprinter)
+    works = iter([case != "a failed call", True])
+    monkeypatch.setattr(remote_recorder, "has_left_ray", lambda: True)
+    monkeypatch.setattr(
+        remote_recorder, "call_local_server", lambda *call: next(works) and run.append_forwarded(call[2])
+    )
+    for send in (client.flush, client.close):
+        client.record("events", EVENT)
+        send()
+    loaded = analysis.load_run(run.close())
+    assert len(loaded.events) == row_count
+    assert [gap in each for each in loaded.gaps] == [True] if gap else not loaded.gaps
+
+
 def test_the_run_waits_for_a_client_that_is_about_to_finish(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(recorder, "peers_of", lambda _: {})
     monkeypatch.setattr(ray, "nodes", list)

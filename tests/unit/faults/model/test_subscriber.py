@@ -45,9 +45,13 @@ class FakeRay:
         """The times at which the subscriber checked for a Ray connection."""
         self.asked: Queue[Report] = Queue()
         self.answers: Queue[Orders | RayError] = Queue()
-        self.left: Queue[str] = Queue()
-        """The processes that have unsubscribed."""
+        self.left: Queue[Report] = Queue()
+        """The last reports of the processes that have unsubscribed."""
+        self.confirmation: Future[None] = Future()
+        """The answer to `leave`."""
+        self.confirmation.set_result(None)
         self._pool = ThreadPoolExecutor()
+        self.util = SimpleNamespace(list_named_actors=list)
 
     def is_initialized(self) -> bool:
         if threading.current_thread().name.startswith("faults for"):
@@ -67,11 +71,15 @@ class FakeRay:
         if not self.has_injector:
             raise ValueError(name)
         return SimpleNamespace(
-            subscribe=SimpleNamespace(remote=self.subscribe), leave=SimpleNamespace(remote=self.left.put)
+            subscribe=SimpleNamespace(remote=self.subscribe), leave=SimpleNamespace(remote=self.leave)
         )
 
     def subscribe(self, report: Report) -> SimpleNamespace:
         return SimpleNamespace(future=lambda: self._pool.submit(self._answer, report))
+
+    def leave(self, report: Report) -> SimpleNamespace:
+        self.left.put(report)
+        return SimpleNamespace(future=lambda: self.confirmation)
 
     def _answer(self, report: Report) -> Any:
         self.asked.put(report)
@@ -221,23 +229,30 @@ def test_the_rules_stay_active_when_a_poll_times_out(ray: FakeRay, wire: FaultyW
     hold_one(wire)
 
 
-def test_closing_the_wire_unsubscribes(ray: FakeRay, wire: FaultyWire) -> None:
+def test_closing_the_wire_unsubscribes_with_the_last_counts(ray: FakeRay, wire: FaultyWire) -> None:
     """Otherwise each rule change would wait for this process, until the injector noticed its silence."""
     for _ in range(2):
         report = ray.next_report()
+    hold_one(wire)
+    ray.confirmation = Future()  # a stalled injector does not keep `close` from returning
     wire.close()
-    ray.answers.put(Orders(version=3))
-    assert ray.left.get(timeout=DEADLINE_S) == report.process
+    last = ray.left.get(timeout=DEADLINE_S)
+    assert (last.process, last.counts[0]["held"], report.counts) == (report.process, 1, ())
+    assert last.number > report.number
 
 
-def test_closing_the_wire_after_a_reconnect_does_not_call_the_old_injector(ray: FakeRay, wire: FaultyWire) -> None:
-    """An exception in the subscriber's thread also fails this test."""
+@pytest.mark.parametrize("has_injector", [False, True])
+def test_closing_the_wire_after_a_reconnect_looks_the_injector_up_again(
+    ray: FakeRay, wire: FaultyWire, has_injector: bool
+) -> None:
+    """The old handle must not be called."""
     for _ in range(2):
         ray.next_report()
-    ray.worker = "another"
+    ray.worker, ray.has_injector = "another", has_injector
     wire.close()
     ray.answers.put(Orders(version=3))
-    assert ray.left.empty()
+    wait_for(lambda: not any(thread.name.startswith("faults for") for thread in threading.enumerate()))
+    assert ray.left.qsize() == has_injector
 
 
 @pytest.mark.parametrize(

@@ -52,8 +52,7 @@ def other(store: kv.Client, servers: WatchedServers) -> Iterator[kv.Client]:
 
 
 @pytest.fixture(params=["close", "exit"])
-def end(request: pytest.FixtureRequest, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    monkeypatch.setattr(leases, "leave_ray", lambda: None)
+def end(request: pytest.FixtureRequest, store: kv.Client) -> Callable[[], None]:
     return store.close if request.param == "close" else leases._end_all
 
 
