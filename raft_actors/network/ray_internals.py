@@ -490,7 +490,8 @@ def _after_actor(hook: Callable[[], None]) -> None:
             return instance
 
     worker = load_place("ray._private.worker").global_worker
-    worker.actors = Actors(worker.actors)
+    replaced, worker.actors = worker.actors, Actors(worker.actors)
+    replaced.clear()  # `_look_up` has cached this dict, which would keep the instance alive
 
 
 RAY_CLIENT: Final = Ability(

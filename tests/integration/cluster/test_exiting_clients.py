@@ -157,4 +157,4 @@ def test_an_actors_del_still_reaches_the_store(group_name: str, data_dir: str, t
 
     with start(group_name, data_dir, tmp_path, has_faults=False) as store:
         ray.get(Writer.remote(store).__ray_ready__.remote())  # type: ignore[attr-defined]
-        eventually(lambda: store.get("del"))
+        eventually(lambda: store.get("del"), EXIT_S)
