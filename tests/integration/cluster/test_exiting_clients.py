@@ -152,8 +152,9 @@ def test_an_actors_del_still_reaches_the_store(group_name: str, data_dir: str, t
             self._store = store
 
         def __del__(self) -> None:
-            with kv.connect(group_name, timeout_s=PATIENCE_S) as store:  # a new client needs Ray
-                store.put("del", 1)
+            if "_store" in vars(self):  # Ray's actor class in the driver is an instance too
+                with kv.connect(group_name, timeout_s=PATIENCE_S) as store:  # a new client needs Ray
+                    store.put("del", 1)
 
     with start(group_name, data_dir, tmp_path, has_faults=False) as store:
         ray.get(Writer.remote(store).__ray_ready__.remote())  # type: ignore[attr-defined]
