@@ -83,7 +83,7 @@ class DataDirectory:
     path: str
     descriptor: int
     inode: tuple[int, int]
-    """The directory's `FileStatus.identity`."""
+    """The directory's `FileStatus.identity` when it was opened. Some file systems change it later."""
     lock: int
     """Descriptor of LOCK; closing it releases the lock."""
     identity: Identity
@@ -116,10 +116,10 @@ class DataDirectory:
     def replace(self, name: str, parts: Iterable[bytes]) -> int:
         """Replaces or creates a file, durably and atomically, and returns its descriptor. Raises OSError."""
         temporary = name + UNFINISHED_SUFFIX
-        with suppress(FileNotFoundError):
-            self.files.unlink(self.descriptor, temporary)
+        self._discard(temporary)
         with self.naming, ExitStack() as undo:
             descriptor = self.create(temporary)
+            undo.callback(self._discard, temporary)  # on a full disk, the STOPPED file needs its space
             undo.callback(self.files.close, descriptor)
             self.write(descriptor, b"".join(parts), 0)
             self.files.sync(descriptor)
@@ -128,20 +128,47 @@ class DataDirectory:
             undo.pop_all()
         return descriptor
 
+    def _discard(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            self.files.unlink(self.descriptor, name)
+
+    def confirm(self, name: str, data: bytes, offset: int) -> bool:
+        """Whether the file of this name durably holds `data` from `offset` to its end. Reads and syncs to find out.
+
+        This is the slow check for a file whose inode number or size looks wrong, which on some file systems means
+        nothing. The syncs are for a file that really is another program's copy.
+        """
+        try:
+            with closed_after(self.files, open_file(self.files, self.descriptor, self.path, name, READ)) as descriptor:
+                if read_all(self.files, descriptor, len(data) + 1, offset) != data:
+                    return False
+                self.files.sync(descriptor)
+            with self.naming:
+                self.files.sync(self.descriptor)
+        except (OSError, StorageError):
+            return False
+        return True
+
     def holds(self, name: str, size: int) -> bool:
         """Whether a regular file of at least `size` bytes has this name. Raises OSError."""
         try:
             status = self.files.stat(self.descriptor, name)
-        except FileNotFoundError:
+            if not stat.S_ISREG(status.mode):
+                return False
+            if status.size >= size:
+                return True
+            with closed_after(self.files, self.files.open(self.descriptor, name, READ)) as descriptor:
+                return bool(self.files.read(descriptor, 1, size - 1))  # the reported size may lag
+        except (FileNotFoundError, PermissionError):
             return False
-        return stat.S_ISREG(status.mode) and status.size >= size
 
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""
         try:
-            return self.files.lstat(self.path).identity == self.inode
+            found = self.files.lstat(self.path).identity
         except FileNotFoundError:
             return False
+        return found == self.inode or found == self.files.fstat(self.descriptor).identity
 
     def close(self) -> None:
         self.reserve.close()

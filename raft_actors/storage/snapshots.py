@@ -261,6 +261,8 @@ class SnapshotWriter(RecordsWriter):
         self._directory = directory
         self.index: Final = name.index
         self.committed = self._reads_back = False
+        self._tail = b""
+        """The last bytes that were written, which end with a CRC of the whole file."""
         self._final = name.file
         self._name = self._final + UNFINISHED_SUFFIX
         try:
@@ -293,6 +295,7 @@ class SnapshotWriter(RecordsWriter):
         if left_bytes < reserve_of(space.total) // SNAPSHOT_LEAVES_DIVISOR:
             raise OSError(errno.ENOSPC, "the disk is nearly full, and the log needs the rest")
         super()._append(*parts)
+        self._tail = bytes(parts[-1])
 
     def _write(self, descriptor: int, part: bytes | memoryview) -> None:
         self._directory.write(descriptor, part, self._offset)
@@ -301,7 +304,9 @@ class SnapshotWriter(RecordsWriter):
         """Raises OSError if another program has deleted, replaced or truncated the unfinished file."""
         assert self._descriptor is not None, "a snapshot that is being written has a file"
         named = self._files.stat(self._directory.descriptor, self._name)
-        if named.identity != self._files.fstat(self._descriptor).identity or named.size != self._offset:
+        if named.identity == self._files.fstat(self._descriptor).identity and named.size == self._offset:
+            return
+        if not self._directory.confirm(self._name, self._tail, self._offset - len(self._tail)):
             raise OSError(errno.ESTALE, "another program has replaced or truncated it")
 
     def _name_durably(self) -> None:

@@ -62,15 +62,18 @@ So the last segment's bytes stay in memory, and after each sync we check three t
 - the file ends where our write ended;
 - the CRC before our write is still there. A write beyond the end of a truncated file leaves zeros in its place.
 
-If not, the segment is *rewritten*: all its bytes go into a new file, which is synced and renamed, and the name is
+Some file systems report unstable inode numbers or outdated sizes. So if one of the first two checks fails, we read the
+file by its name, and accept and sync it if it has exactly our bytes.
+
+Otherwise the segment is *rewritten*: all its bytes go into a new file, which is synced and renamed, and the name is
 synced. A lost IDENTITY is rewritten too. The check follows the sync, so it sees a change before or during the write,
-and `write` returns only when the group and all before it in the segment are durable under the segment's name. A crash
-during a rewrite leaves the other program's file or ours, and the group was not acknowledged. A rewrite that fails
-raises `LogDamaged`, after which the member does not restart by itself.
+and `write` returns only when the group and all before it in the segment are durable under the segment's name. A rewrite
+that fails raises `LogDamaged`, after which the member does not restart by itself.
 
 The same check precedes a new segment and `close`, and `measure` makes it while the log is idle. Only a crash between
-the change and the next check goes unnoticed. Earlier segments and snapshots are not in memory, but a start notices
-their loss, and a newer snapshot makes up for it (`missing_files`).
+the change and the end of the rewrite goes unnoticed: the next start finds what the other program has left. Earlier
+segments and snapshots are not in memory, but a start notices their loss, and a newer snapshot makes up for it
+(`missing_files`).
 """
 
 from __future__ import annotations
@@ -517,13 +520,14 @@ class FileStorage:
     def _is_segment_intact(self, checked: Position) -> bool:
         """Makes the three checks of the module docstring. Raises OSError."""
         assert self._descriptor is not None, "a storage that is open has a segment"
+        name = segment_name(self._end.segment)
         try:
-            named = self._files.stat(self._directory.descriptor, segment_name(self._end.segment))
+            named = self._files.stat(self._directory.descriptor, name)
         except FileNotFoundError:
             return False
         self._inode = self._inode or self._files.fstat(self._descriptor).identity
         if named.identity != self._inode or named.size != self._end.offset:
-            return False
+            return self._directory.confirm(name, b"".join(self._written), 0)
         crc = read_all(self._files, self._descriptor, CRC_BYTES, checked.offset - CRC_BYTES)
         return last_crc(crc) == checked.chain
 

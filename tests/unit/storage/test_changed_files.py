@@ -8,7 +8,8 @@ import random
 import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
-from itertools import count
+from dataclasses import replace
+from itertools import count, product
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ import pytest
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
 from raft_actors.storage import wal
-from raft_actors.storage.files import Files
+from raft_actors.storage.directory import read_stopped, write_stopped
+from raft_actors.storage.files import Files, FileStatus
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
@@ -41,6 +43,18 @@ class HookedFiles(Files):
             action()
 
     sync_data = sync
+
+
+class CopiedDuringSync(FaultyFiles):
+    is_armed = False
+
+    def sync_data(self, descriptor: int) -> None:
+        super().sync_data(descriptor)
+        if self.is_armed:
+            self.is_armed = False
+            copy = self.open(self.open_directory(PATH), "copy", os.O_CREAT)
+            self.write(copy, bytes(self.cached_names[FIRST].cache), 0)
+            self.rename(0, "copy", FIRST)
 
 
 def open_log(path: Path | str, files: Files | FaultyFiles | None = None, segment_bytes: int = 1 << 20) -> FileStorage:
@@ -195,6 +209,16 @@ class TestTheLastSegment:
             if acknowledged == 4:
                 break
 
+    def test_a_complete_copy_is_durable_before_the_write_is_acknowledged(self) -> None:
+        """The other program copies the file during our sync, and syncs neither the copy nor its name."""
+        for keep in (nothing, *(some(random.Random(seed)) for seed in range(10))):
+            files = CopiedDuringSync()
+            storage = with_entries(open_log(PATH, files), 3)
+            files.is_armed = True
+            storage.write([append(command(1, 4))])
+            files.power_cut(keep)
+            assert open_log(PATH, files).recovered.last.index == 4
+
     def test_a_full_disk_has_its_reserve_for_the_rewrite(self) -> None:
         files = FaultyFiles()
         files.limit(1 << 30)
@@ -206,11 +230,75 @@ class TestTheLastSegment:
         files.power_cut(nothing)
         assert open_log(PATH, files).recovered.last.index == 4
 
+    def test_a_rewrite_that_fills_the_disk_leaves_space_to_record_the_damage(self) -> None:
+        """Without a STOPPED file, the next start would silently lack the segment."""
+        files = FaultyFiles()
+        files.limit(1 << 30)
+        storage = with_entries(open_log(PATH, files), 300)
+        files.fill()
+        files.foreign_bytes -= 8192
+        files.rename(0, FIRST, "kept")
+        with pytest.raises(LogDamaged):
+            storage.write([append(command(1, 301))])
+        write_stopped(PATH, "damaged", files=files)
+        assert read_stopped(PATH, files=files) == "damaged"
+
     def test_a_check_that_the_disk_rejects_acknowledges_nothing(self) -> None:
         files = FaultyFiles()
         storage = with_entries(open_log(PATH, files), 3)
         files.fail_read_at = files.read_calls
         with pytest.raises(StorageFailed, match=os.strerror(errno.EIO)):
+            storage.write([append(command(1, 4))])
+
+
+class UnstableInodes(HookedFiles):
+    def stat(self, directory: int, name: str) -> FileStatus:
+        return replace(super().stat(directory, name), identity=(0, 0))
+
+
+class LaggingSizes(HookedFiles):
+    def stat(self, directory: int, name: str) -> FileStatus:
+        status = super().stat(directory, name)
+        return replace(status, size=status.size // 2)
+
+
+class RenumberedDirectory(HookedFiles):
+    device = 0
+
+    def lstat(self, path: str) -> FileStatus:
+        return self._renumbered(super().lstat(path))
+
+    def fstat(self, descriptor: int) -> FileStatus:
+        return self._renumbered(super().fstat(descriptor))
+
+    def _renumbered(self, status: FileStatus) -> FileStatus:
+        return replace(status, identity=(status.identity[0] + self.device, status.identity[1]))
+
+
+class TestAFileSystemWhoseStatusIsUnreliable:
+    @pytest.mark.parametrize("files", [UnstableInodes, LaggingSizes])
+    def test_only_a_real_change_causes_a_rewrite(
+        self, place: Path, files: type[Files], caplog: pytest.LogCaptureFixture
+    ) -> None:
+        with closing(with_entries(open_log(place, files()), 3)) as storage:
+            assert not caplog.messages
+            replace_by_copy(place / FIRST)
+            for index in (4, 5):
+                storage.write([append(command(1, index))])
+            assert len(caplog.messages) == 1
+            assert storage.missing_files(LogIndex(0)) == []
+            assert after_a_crash(place).last.index == 5
+
+    @pytest.mark.parametrize("files", [UnstableInodes, LaggingSizes])
+    def test_a_snapshot_can_be_written(self, place: Path, files: type[Files]) -> None:
+        with closing(with_entries(open_log(place, files()), 3)) as storage:
+            take_snapshot(storage, 1, 3)
+        assert after_a_crash(place).snapshot == meta(1, 3)
+
+    def test_a_directory_with_another_number_is_still_in_place(self, place: Path) -> None:
+        files = RenumberedDirectory()
+        with closing(with_entries(open_log(place, files), 3)) as storage:
+            files.device += 1
             storage.write([append(command(1, 4))])
 
 
@@ -262,8 +350,10 @@ class TestSnapshots:
             storage.compact(LogIndex(5))
         assert len(after_a_crash(place).entries) == 5
 
-    @any_change
-    @pytest.mark.parametrize("when", ["between chunks", "before the sync"])
+    @pytest.mark.parametrize(
+        ("change", "when"),
+        [(replace_by_copy, "between chunks"), *product(LOSSES, ["between chunks", "before the sync"])],
+    )
     def test_an_unfinished_file_that_was_changed_gets_no_name(self, place: Path, change: Change, when: str) -> None:
         files = HookedFiles()
         with closing(with_entries(open_log(place, files), 3)) as storage:
