@@ -22,6 +22,8 @@ FAILING: Final = (errno.EIO, errno.EROFS)
 """The errors of a bad device. The kernel makes a file system read-only after such a device has failed."""
 DIRECTORY_GONE: Final = "its data directory was deleted, renamed or replaced"
 """A peer's answer to a shutdown's check. No snapshot cures that, and the peer's next write ends its process."""
+DIRECTORY_EMPTY: Final = "its data directory is empty"
+"""The answer of an uninitialised peer to that check."""
 
 FaultKind: TypeAlias = Literal["damaged", "failing", "stuck"]
 

@@ -51,7 +51,7 @@ from raft_actors.errors import (
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.daemons.disk import Writer, close_storage
-from raft_actors.peer.disk_faults import DIRECTORY_GONE, FAILING, DiskFault, WriteWatch, error_number
+from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE, FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.engine import CHECK_VARIABLE, PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions, Ports
 from raft_actors.peer.event_journal import EventJournal
@@ -567,8 +567,10 @@ class Peer:
         return runtime is not None and runtime.renew_snapshot(LogIndex(int(after)))
 
     def check_files(self) -> str | None:
-        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer does not
-        run. The peer then begins to write another snapshot, unless the answer is `DIRECTORY_GONE`."""
+        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer cannot
+        tell. The peer then begins to write another snapshot, except for `DIRECTORY_GONE` and `DIRECTORY_EMPTY`."""
+        if self._status.state is PeerState.UNINITIALISED:
+            return DIRECTORY_EMPTY
         runtime, storage = self.runtime, self._storage
         if runtime is None or storage is None:
             return None

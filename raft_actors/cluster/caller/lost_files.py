@@ -6,6 +6,7 @@ in memory, but a shutdown would destroy that last copy. So the member first writ
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -20,7 +21,9 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
-from raft_actors.peer.disk_faults import DIRECTORY_GONE
+from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
 
 ASK_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.5
@@ -35,6 +38,13 @@ def renew_lost_files(
 ) -> dict[MemberId, str]:
     """Has each member that lacks a file write a snapshot. Returns a message for each member that still lacks one."""
     found = _check_files(peers)
+    if {found.get(each) for each in peers} == {DIRECTORY_EMPTY}:
+        LOG.warning(
+            "store=%s none of its members has any data, so the next start creates an empty store, unless it restores "
+            "an archive: if their data directories were moved, put them back in place of the empty ones first",
+            group,
+        )
+    found = {each: why for each, why in found.items() if why != DIRECTORY_EMPTY}  # nothing is left to save
     if not found:
         return {}
     # A snapshot would not help such a member, and the new entry for it would end the member's process.

@@ -99,6 +99,22 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/new").get("a") == 1
 
 
+@pytest.mark.slow_cluster
+def test_a_shutdown_warns_if_no_member_has_data_any_more(
+    group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).put("a", 1)
+    directory = Path(data_dir, group_name, "0")
+    moved = directory.rename(Path(data_dir, "elsewhere"))
+    peer_of(group_name).propose.remote(b"")  # this write ends the process
+    eventually(lambda: [member.state for member in kv.status(group_name).members] == ["uninitialised"])
+    kv.shutdown(group_name)
+    assert "none of its members has any data" in caplog.text
+    shutil.rmtree(directory)
+    moved.rename(directory)
+    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
+
+
 def change_files(data_dir: str, how: str) -> None:
     """Replaces each member's newest log file by a copy, or truncates or deletes all that a start reads."""
     for directory in Path(data_dir).glob("*/[0-9]"):
