@@ -39,6 +39,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft_actors.application.applier import ApplicationStopped, Applier
+from raft_actors.application.callers import RecentCallers
 from raft_actors.application.flushes import HOLD_MS, Flushes
 from raft_actors.application.machine import MachineSource, StateMachine, create_machine
 from raft_actors.application.ports import Cancellable, FutureLike, LinkToPeer, ServerPorts, settle
@@ -138,6 +139,7 @@ class Server:
         """The callbacks of the callers that wait for the applier, by ticket."""
         self._reads = ReadRounds(self._ask_read_index)
         self._flushes = Flushes()
+        self._callers = RecentCallers()
         self.error: str | None = None
         """What `status` shows as the present reason why this server does not work."""
         self.machine_error: BaseException | None = None
@@ -459,6 +461,7 @@ class Server:
             self._count_malformed(malformed)
             reply(ANSWER.encode(Unreadable()))
             return
+        self._callers.add(attempt.key[0], self._ports.now_ms())
         answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt.key)
         ticket = self._ticket(lambda outcome: answer(outcome, self._apply_began_s))
         try:
@@ -479,6 +482,7 @@ class Server:
             self._count_malformed(malformed)
             reply(QUERY_ANSWER.encode(Unknown(why=str(malformed))))
             return
+        self._callers.add(request.client_id, self._ports.now_ms())
         if (rejection := self._machine_stopped or self._flushes.rejection) is not None:
             reply(QUERY_ANSWER.encode(rejection))
             return
@@ -571,7 +575,7 @@ class Server:
             took_s, wait_s = self._ports.now_s() - began_s, max(0, ready_s - began_s)
             times.add(took_s, count)
             try:
-                outcome = from_cluster(self._cluster_id, outcome, wait_s, took_s - wait_s)
+                outcome = from_cluster(self._cluster_id, outcome, wait_s, took_s - wait_s, len(self._callers))
                 if attempt is not None and isinstance(outcome, Done):
                     outcome = self._slow_attempts.note(attempt, outcome)
                 reply(codec.encode(outcome))

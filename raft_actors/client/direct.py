@@ -104,6 +104,8 @@ class FastPath:
         """Whether a write was acknowledged on this fast path. The batcher's next flush must cover that write."""
         self.served_ms: int | None = None
         """When the latest attempt began that the leader has served on this fast path."""
+        self.caller_count = 0
+        """How many callers the leader had then."""
         self._cluster_id = cluster_id
         self.opened_ms: Final = opened_ms
         self._leader = leader
@@ -133,7 +135,7 @@ class FastPath:
         if batch.kind.is_command:
             # All earlier batches were answered, so `acked_below` is the sequence too. An open session needs no `opens`.
             batch.data = encode_batch(Batch(self._client_id, sequence, sequence, None, [attempt.operation.request]))
-        return outcomes.encode_call(batch.kind, batch, listen_ms)
+        return outcomes.encode_call(batch.kind, batch, listen_ms, self._client_id)
 
     def give_back(self, attempt: DirectAttempt, data: bytes) -> EndedOperations | None:
         """If the answer in `data` is a success, frees the fast path and returns the result for the caller to deliver.
@@ -149,6 +151,7 @@ class FastPath:
         if kind is OperationKind.COMMAND:
             self.has_written = True
         if kind is not OperationKind.STALE:
+            self.caller_count = answer.caller_count
             self.served_ms = attempt.began_ms
         term = answer.term if isinstance(answer, Done) else None
         timing = Timing(attempt.sent_ns, attempt.sent_ns, answer)

@@ -48,7 +48,7 @@ FIRST_CONTACT: Final = b""
 """The query that finds the leader and an applied index. The state machine's answer is ignored."""
 
 
-def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int) -> bytes:
+def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int, client_id: bytes) -> bytes:
     """Encode an attempt at `batch`, or `FIRST_CONTACT` if it is None. The server has `timeout_ms` to answer."""
     if batch is not None and kind.is_command:
         key_count = sum([operation.count for operation in batch.operations])
@@ -61,9 +61,14 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
         )
     requests = [FIRST_CONTACT] if batch is None else [operation.request for operation in batch.operations]
     flush_index = batch.flush_index if batch is not None and kind is OperationKind.FLUSH else None
-    return encode_query(
-        Query(timeout_ms=timeout_ms, consistency=READ_CONSISTENCY[kind], requests=requests, flush_index=flush_index)
+    query = Query(
+        timeout_ms=timeout_ms,
+        consistency=READ_CONSISTENCY[kind],
+        requests=requests,
+        flush_index=flush_index,
+        client_id=client_id,
     )
+    return encode_query(query)
 
 
 def decode_answer(

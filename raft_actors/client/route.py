@@ -19,16 +19,25 @@ from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.core.types import MemberId
 from raft_actors.network.slots import BYTES_PER_MS, RECENT_COUNT_MIN, RecentTimes, ResponseTimes
+from raft_actors.protocol.client_messages import CALLER_REMEMBERED_MS
 
 PATIENCE_MS_MAX: Final = 30_000
 """The longest timeout that a slow answer can cause, and how long that answer is remembered."""
 LOSS_REMEMBERED: Final = 256
 """A lost call allows quick repeats until the server has given this many further answers."""
 REPEATS_MAX: Final = 2
-"""Quick repeats without an answer between them. More would swamp a server that has just become overloaded."""
-HEAVY_LOSS_COUNT: Final = LOSS_REMEMBERED // 3
+"""Quick repeats that every client has after a loss, without an answer between them. More for each client of a crowd
+would swamp a server that has just become overloaded."""
+HEAVY_LOSS_COUNT: Final = 8
 HEAVY_LOSS_REPEATS_MAX: Final = 5
-"""With this many missing calls, over a quarter of all, a run of losses is likelier than overload."""
+"""If at least this many calls are missing, and over a quarter of all since the first of them, a run of losses is
+likelier than overload."""
+SPARE_REPEATS: Final = 12
+"""Further repeats, which the recent callers of a server divide among them. In a larger crowd, nobody gets one."""
+FIRST_LOSS_MS: Final = 40
+"""Without a recent loss, no call is repeated sooner. A busy machine often delays an answer nearly as long."""
+PEAK_REMEMBERED_MS: Final = 5_000
+"""How long a slow answer delays the spare repeats, and a large count of callers outweighs smaller ones."""
 REPEAT_MARGIN_MS: Final = 5
 """Added to the wait before a quick repeat, because a thread switch can double a response time of a millisecond."""
 LOCAL_READS: Final = frozenset({OperationKind.STALE, OperationKind.LEASE_READ})
@@ -221,10 +230,40 @@ class TimeoutEstimator:
         self._silent_count += 1
 
 
+class _RecentPeak:
+    """The highest recent value. Once it is `PEAK_REMEMBERED_MS` old, the next value replaces it."""
+
+    def __init__(self) -> None:
+        self.value = self._until_ms = 0
+
+    def add(self, value: int, now_ms: int) -> None:
+        if value >= self.value or now_ms > self._until_ms:
+            self.value, self._until_ms = value, now_ms + PEAK_REMEMBERED_MS
+
+
+class SpareRepeats:
+    """This client's part of `SPARE_REPEATS`. It follows the largest count of callers that any server has reported,
+    because a new leader has yet to hear from most of the crowd."""
+
+    def __init__(self) -> None:
+        self._callers = _RecentPeak()
+        self._counted_until_ms = 0
+
+    def note_callers(self, caller_count: int, now_ms: int) -> None:
+        if caller_count:
+            self._callers.add(caller_count, now_ms)
+            self._counted_until_ms = now_ms + CALLER_REMEMBERED_MS
+
+    def count(self, now_ms: int) -> int:
+        """An idle client has none, because the servers have stopped counting it."""
+        return SPARE_REPEATS // self._callers.value if now_ms < self._counted_until_ms else 0
+
+
 class ServerPace:
     """What one server's answers show: whether it is busy, whether its calls get lost, and whether it is distant."""
 
-    def __init__(self, limits: ClientLimits) -> None:
+    def __init__(self, limits: ClientLimits, spares: SpareRepeats) -> None:
+        self._spares = spares
         self._attempt_ms = limits.attempt_ms
         self._first_slow_ms_max = 2 * limits.call_ms
         self.patience_ms = 0
@@ -232,10 +271,12 @@ class ServerPace:
         self.distant_calls = dict.fromkeys(OperationKind, 0)
         """How many calls of a kind may overlap because they are steadily slow; 0 if the group is not distant."""
         self._missing: dict[int, int] = {}
-        """By number, the calls that seem lost, each with the `_answer_count` at which it is forgotten."""
+        """By number, the calls that seem lost, oldest first, each with the `_answer_count` at which it was missed."""
         self._queue_until_ms = 0
         self._answer_count = 0
         self._answered_ms = 0
+        self._slowest, self._costliest = _RecentPeak(), _RecentPeak()
+        """The slowest success, with and without its wait for a quorum."""
         self._repeat_counts = {False: 0, True: 0}
         """Quick repeats since the latest answer, by whether the calls are `LOCAL_READS`."""
         self._times: defaultdict[OperationKind, RecentTimes] = defaultdict(RecentTimes)
@@ -251,8 +292,14 @@ class ServerPace:
         """Whether a recent call is missing."""
         return bool(self._missing)
 
-    def answered(self, call: ServerCall, now_ms: int, *, is_success: bool) -> None:
-        """Record the call's response time."""
+    @property
+    def _own_repeat_count(self) -> int:
+        answer_count = self._answer_count - next(iter(self._missing.values()), 0)
+        is_heavy = len(self._missing) >= HEAVY_LOSS_COUNT and 3 * len(self._missing) > answer_count
+        return HEAVY_LOSS_REPEATS_MAX if is_heavy else REPEATS_MAX
+
+    def answered(self, call: ServerCall, now_ms: int, *, is_sample: bool) -> None:
+        """Record the call's response time. `is_sample`: whether it counts towards the median of its kind."""
         took_ms = now_ms - call.began_ms
         # A very late answer may follow a pause or a partition. Counted in full, it would delay the next failover.
         counted_ms = min(took_ms, max(call.timeout_ms, self._first_slow_ms_max))
@@ -260,12 +307,19 @@ class ServerPace:
         self._answer_count += 1
         self._answered_ms = now_ms
         self._repeat_counts[call.kind in LOCAL_READS] = 0
-        if is_success:
+        if is_sample:
             times = self._times[call.kind]
             times.add(took_ms, now_ms)
             self.distant_calls[call.kind] = self._judge_distance(call.kind, took_ms, now_ms)
         if self._missing:
-            self._missing = {number: until for number, until in self._missing.items() if until > self._answer_count}
+            forgotten = self._answer_count - LOSS_REMEMBERED
+            self._missing = {number: at for number, at in self._missing.items() if at > forgotten}
+
+    def served(self, took_ms: int, quorum_ms: int, caller_count: int, now_ms: int) -> None:
+        """Record a success, which has waited `quorum_ms` of its time for the other members."""
+        self._slowest.add(took_ms, now_ms)
+        self._costliest.add(took_ms - quorum_ms, now_ms)
+        self._spares.note_callers(caller_count, now_ms)
 
     def _judge_distance(self, kind: OperationKind, latest_ms: int, now_ms: int) -> int:
         """Returns the new `distant_calls` of a kind. Distance delays all answers alike, and a queue does not."""
@@ -289,7 +343,7 @@ class ServerPace:
         """Record that the call seems lost."""
         if not call.is_missing:
             call.is_missing = True
-            self._missing[call.number] = self._answer_count + LOSS_REMEMBERED
+            self._missing[call.number] = self._answer_count
 
     def found(self, call: ServerCall) -> None:
         """Record that a missing call was answered, and so was only slow."""
@@ -298,17 +352,24 @@ class ServerPace:
     def repeat_from_ms(self, call: ServerCall, usual_ms: int) -> int | None:
         """Returns when an unanswered call may get a quick repeat; None: not for now.
 
+        A client has repeats of its own if it expects a loss, and then its part of the spare ones. A spare repeat waits
+        until the call is slower than every recent answer, or each costly call would be made several times.
+
         The wait follows the median. The members lose calls too, and the few answers that this delays would dominate a
         mean and a deviation. A new leader has no median yet, so `usual_ms`, the mean of all servers, stands in for it.
         """
         if call.kind is OperationKind.FLUSH:  # it waits for the bucket
             return None
         times, repeat_count = self._times[call.kind], self._repeat_counts[call.kind in LOCAL_READS]
-        repeats_max = HEAVY_LOSS_REPEATS_MAX if len(self._missing) > HEAVY_LOSS_COUNT else REPEATS_MAX
-        if repeat_count >= repeats_max or self.is_busy:
+        expects_loss = self.is_lossy or call.is_likely_lost
+        own_count = self._own_repeat_count if expects_loss and not self.is_busy else 0
+        if repeat_count >= own_count + self._spares.count(call.began_ms):
             return None
-        typical_ms = times.median_ms if times else usual_ms
-        wait_ms = (2 * typical_ms + REPEAT_MARGIN_MS) << repeat_count
+        wait_ms = 2 * (times.median_ms if times else usual_ms) + REPEAT_MARGIN_MS
+        if not expects_loss:
+            wait_ms = max(wait_ms, FIRST_LOSS_MS, round(QUEUED_FACTOR * self._slowest.value)) << repeat_count
+        elif repeat_count >= own_count:  # a long wait for a quorum only shows that the members lose calls too
+            wait_ms = max(wait_ms, round(QUEUED_FACTOR * self._costliest.value))
         return call.began_ms + wait_ms + len(call.data) // BYTES_PER_MS
 
     def repeated(self, call: ServerCall) -> None:

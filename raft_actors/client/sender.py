@@ -22,7 +22,8 @@ On the *fast path* (direct.py), a blocking caller makes the first attempt itself
 2. The caller takes the fast path, which serves one caller at a time (`begin_direct`). If it cannot, the operation goes
    the normal way.
 3. The caller sends the attempt on a socket, and waits for the answer (`_exchange`). If there is no socket, the sender
-   thread makes the call on the caller's behalf, without the batcher.
+   thread makes the call on the caller's behalf, without the batcher. Such a call can get lost, so the caller waits only
+   until the batcher might repeat it (`_CarriedCall`).
 4. Whenever the sender thread ends its sleep, it revokes the fast path, and the batcher takes over the operation of a
    caller that is between steps 2 and 5 (`_revoke`).
 5. The attempt ends in one of these ways (`_attempt` in the caller, `_take_over` in the sender thread):
@@ -71,6 +72,7 @@ from raft_actors.client.operation import (
     Request,
     Result,
 )
+from raft_actors.client.route import FIRST_LOSS_MS
 from raft_actors.client.stalls import StallWatch
 from raft_actors.client.timeouts import finite_s
 from raft_actors.clock import REAL, ClientRuntime, TimedQueue
@@ -180,13 +182,38 @@ class _Call:
     operation_count: int = 0
 
 
+class _CarriedCall:
+    """The end of a fast-path call that the sender thread has made. It goes to the caller, or later to the batcher."""
+
+    def __init__(self) -> None:
+        self.ends: TimedQueue[bytes | NotSent | None] = TimedQueue()
+        self._forward: Callable[[bytes | NotSent | None], None] | None = None
+
+    def end(self, answer: bytes | NotSent | None) -> None:
+        self.ends.put(answer)
+        self._pass_on()
+
+    def forward_to(self, forward: Callable[[bytes | NotSent | None], None]) -> None:
+        """Call `forward` with the end, which the caller no longer waits for, and which may have come meanwhile."""
+        self._forward = forward
+        self._pass_on()
+
+    def _pass_on(self) -> None:
+        if self._forward is not None:
+            with contextlib.suppress(queue.Empty):
+                self._forward(self.ends.get(0))
+
+
+_DirectEnd: TypeAlias = bytes | NotSent | _CarriedCall | None
+"""The server's answer; `NotSent` if nothing was sent; the call if it is still open; None if no answer will come."""
+
+
 @dataclass(frozen=True, slots=True)
 class _HandedOver:
     """A fast-path attempt that its caller passes to the sender thread to finish."""
 
     attempt: DirectAttempt
-    answer: bytes | NotSent | None
-    """The server's answer; `NotSent` if nothing was sent; None if the caller has no answer."""
+    answer: _DirectEnd
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,7 +455,7 @@ class GroupClient:
         """Make the attempt, and deliver the result if it succeeds. Otherwise the sender thread takes over. The module's
         docstring lists the endings, (a) to (d)."""
         operation = attempt.operation
-        answer: bytes | NotSent | None = None
+        answer: _DirectEnd = None
         try:
             attempt.sent_ns = self.runtime.now_ns()
             if attempt.try_acquire():  # else a revocation came first: ending (c)
@@ -441,9 +468,8 @@ class GroupClient:
             if not operation.waiter.done():  # never in ending (a)
                 self._put(_HandedOver(attempt, answer))
 
-    def _exchange(self, fast_path: FastPath, attempt: DirectAttempt, timeout_s: float) -> bytes | NotSent | None:
-        """Returns the server's answer; `NotSent` if the call certainly did not leave; None if the call fails, or has no
-        answer in time, and so may have taken effect."""
+    def _exchange(self, fast_path: FastPath, attempt: DirectAttempt, timeout_s: float) -> _DirectEnd:
+        """Makes the call. Unless the result is `NotSent`, the call may have taken effect."""
         operation, method = attempt.operation, attempt.operation.kind.method
         until_ms = attempt.began_ms + min(operation.timeout_ms, self._limits.attempt_ms)
         timeout_s = min(timeout_s, (until_ms - self.runtime.now_ms()) / 1000)
@@ -453,12 +479,12 @@ class GroupClient:
         try:
             return self.servers.exchange(attempt.member_id, method, data, timeout_s)
         except NotSent:  # a user's thread must not call Ray here, so the sender thread makes the call
-            answers: TimedQueue[bytes | NotSent | None] = TimedQueue()
-        self._put(_Call(attempt.member_id, method, data, answers.put, partial(answers.put, NotSent()), 1))
+            carried = _CarriedCall()
+        self._put(_Call(attempt.member_id, method, data, carried.end, partial(carried.end, NotSent()), 1))
         try:
-            return self.runtime.get(answers, timeout_s)
+            return self.runtime.get(carried.ends, min(timeout_s, FIRST_LOSS_MS / 1000))
         except queue.Empty:
-            return None
+            return carried
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
@@ -604,7 +630,7 @@ class GroupClient:
         if not self.servers.begin(call.member_id, call.method, call.data, call.done, call.operation_count):
             call.not_sent()
 
-    def _take_over(self, attempt: DirectAttempt, answer: bytes | NotSent | None) -> None:
+    def _take_over(self, attempt: DirectAttempt, answer: _DirectEnd) -> None:
         """Finish a fast-path attempt that its caller has handed over. The fast path was revoked before this.
 
         The revocation has given the attempt a call number only in ending (d) of the module's docstring. In ending (c),
@@ -613,6 +639,9 @@ class GroupClient:
         if attempt.call_number is None:
             if attempt.ended is not None:  # ending (b)
                 self._deliver(attempt.ended.results, attempt.ended.report)
+        elif isinstance(answer, _CarriedCall):
+            self._batcher.adopt(attempt.call_number)
+            answer.forward_to(lambda end: self._put(_HandedOver(attempt, end)))
         elif isinstance(answer, NotSent):
             self._batcher.not_sent(attempt.call_number, self.runtime.now_ms())
         else:

@@ -20,6 +20,7 @@ from typing import Final, Literal, TypeAlias, TypeVar, get_args
 
 from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.batches import (
+    CLIENT_ID_BYTES,
     FRAME_BYTES,
     ClientId,
     Retired,
@@ -43,12 +44,14 @@ from raft_actors.protocol.rejections import (
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 7
+PROTOCOL_VERSION: Final = 8
+CALLER_REMEMBERED_MS: Final = 10_000
+"""A server counts a client among its callers for this long after a call, and a client trusts that count as long."""
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
-_QUERY: Final = Struct("<BIB")
-"""Version, timeout in ms, position in `CONSISTENCIES`. The requests follow, as fragments."""
-_FLUSH: Final = Struct("<BIBQ")
+_QUERY: Final = Struct("<BIB16s")
+"""Version, timeout in ms, position in `CONSISTENCIES`, client id. The requests follow, as fragments."""
+_FLUSH: Final = Struct("<BIB16sQ")
 """The head of a flush: the fields of `_QUERY`, and then `Query.flush_index`."""
 _FLUSH_POSITION: Final = 255
 """Stands in place of the position in `CONSISTENCIES`, and so marks a query as a flush."""
@@ -109,7 +112,9 @@ class Done:
     apply_us: int = field(default=0, compare=False)
     """Microseconds from then until this answer."""
     earlier: SlowAttempt | None = field(default=None, compare=False)
-    """Only a recorded run uses this field and the two durations."""
+    """Only a recorded run uses this field."""
+    caller_count: int = field(default=0, compare=False)
+    """How many clients have called this server lately; 0: unknown. They share its spare repeats (client/route.py)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,6 +142,8 @@ class Query:
     """None for an ordinary query. A number is for `flush`: the query is answered with empty results once the group's
     archive holds every acknowledged write. The first attempt sends 0. A retry sends the index that `Uploading` named,
     or else the retry would wait for later writes too."""
+    client_id: bytes = bytes(CLIENT_ID_BYTES)
+    """The server only counts its callers by this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,6 +184,8 @@ class QueryDone:
     """Microseconds from the query's arrival until the server had the read index; 0 if it did not have to ask."""
     apply_us: int = field(default=0, compare=False)
     """Microseconds from then until this answer."""
+    caller_count: int = field(default=0, compare=False)
+    """As in `Done`."""
 
 
 Answer: TypeAlias = (
@@ -214,10 +223,14 @@ ANSWER: Final[Codec[Answer]] = Codec(Answer, version=PROTOCOL_VERSION)
 QUERY_ANSWER: Final[Codec[QueryAnswer]] = Codec(QueryAnswer, version=PROTOCOL_VERSION)
 
 
-def from_cluster(cluster_id: bytes | None, answer: T, wait_s: float = 0, apply_s: float = 0) -> T:
-    """Returns the answer as a server sends it: a success names the server's cluster, and its time there."""
+def from_cluster(
+    cluster_id: bytes | None, answer: T, wait_s: float = 0, apply_s: float = 0, caller_count: int = 0
+) -> T:
+    """Returns the answer as a server sends it: a success names the server's cluster, its time there, and how many
+    callers the server has."""
     if cluster_id is not None and isinstance(answer, Done | QueryDone):
-        return replace(answer, cluster_id=cluster_id, wait_us=round(wait_s * 1e6), apply_us=round(apply_s * 1e6))
+        wait_us, apply_us = round(wait_s * 1e6), round(apply_s * 1e6)
+        return replace(answer, cluster_id=cluster_id, wait_us=wait_us, apply_us=apply_us, caller_count=caller_count)
     return answer
 
 
@@ -249,27 +262,28 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
 def encode_query(query: Query) -> bytes:
     """The one argument of a server's `query`."""
     if query.flush_index is None:
-        head = _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency))
+        head = _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency), query.client_id)
     else:
-        head = _FLUSH.pack(PROTOCOL_VERSION, query.timeout_ms, _FLUSH_POSITION, query.flush_index)
+        head = _FLUSH.pack(PROTOCOL_VERSION, query.timeout_ms, _FLUSH_POSITION, query.client_id, query.flush_index)
     return head + join_fragments(query.requests)
 
 
 def decode_query(data: bytes) -> Query:
     """The reverse of `encode_query`. Raises `Malformed`."""
     _check(data, _QUERY)
-    _, timeout_ms, position = _QUERY.unpack_from(data)
+    _, timeout_ms, position, client_id = _QUERY.unpack_from(data)
     if position == _FLUSH_POSITION:
         _check(data, _FLUSH)
         requests, index = split_fragments(data, _FLUSH.size), _FLUSH.unpack_from(data)[-1]
-        return Query(timeout_ms=timeout_ms, consistency="linearizable", requests=requests, flush_index=index)
+        return Query(
+            timeout_ms=timeout_ms, consistency="linearizable", requests=requests, flush_index=index, client_id=client_id
+        )
     if position >= len(CONSISTENCIES):
         raise Malformed(
             f"a query has the unknown consistency {position}: check that both sides run the same version of raft-actors"
         )
-    return Query(
-        timeout_ms=timeout_ms, consistency=CONSISTENCIES[position], requests=split_fragments(data, _QUERY.size)
-    )
+    requests = split_fragments(data, _QUERY.size)
+    return Query(timeout_ms=timeout_ms, consistency=CONSISTENCIES[position], requests=requests, client_id=client_id)
 
 
 def _check(data: bytes, form: Struct) -> None:

@@ -287,3 +287,34 @@ def test_overload_loss_and_a_killed_leader_leave_every_outcome_true(seed: int) -
         assert in_order == sorted(in_order)
     assert any(each.was_shed for each in load.endings)
     assert analysis.check_run(sim.run).judgement.value == "ok"
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_quick_repeats_leave_every_outcome_true_under_loss_overload_and_a_killed_leader(seed: int) -> None:
+    """A few clients repeat their calls at short intervals, until the disks suddenly become slow."""
+    rng = Random(seed)
+
+    def append(key: str, store: Any, number: int) -> Any:
+        return store.append(f"{key}/{number % 20}", f"{number},", timeout_s=rng.choice((0.05, 0.5, 5)))
+
+    with loaded(seed, disk_ms=(0, 1)) as first:
+        sim, share = first.sim, rng.choice((0.05, 0.1, 0.2))
+        loads = {"0": first} | {str(each): Load(sim) for each in range(1, rng.choice((1, 2, 4)))}
+        reader = Load(sim)
+        sim.faults.drop(request=share, reply=share)
+        tasks = [sim.spawn(load.steady(partial(append, key), 20, 6)) for key, load in loads.items()]
+        tasks.append(sim.spawn(reader.steady(lambda store, number: store.get(f"0/{number % 20}"), 10, 6)))
+        faults = [lambda: sim.faults.kill("leader"), lambda: [sim.faults.slow_disk(each, 300) for each in range(3)]]
+        for fault in rng.sample(faults, 2):
+            sim.sleep(rng.uniform(0.5, 2))
+            fault()
+        sim.gather(*tasks)
+        sim.faults.heal()
+        sim.sleep(5)
+        for key, load in loads.items():
+            logs = "".join(first.store.get(f"{key}/{each}", "") for each in range(20))
+            times = Counter(map(int, logs.split(",")[:-1]))
+            for number, _, _, error in load.endings:
+                assert times[number] in ({1} if error is None else {0, 1} if error.outcome == "unknown" else {0}), error
+    assert first.failures
+    assert analysis.check_run(sim.run).judgement.value == "ok"

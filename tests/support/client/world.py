@@ -38,7 +38,9 @@ from raft_actors.protocol.client_messages import (
     QUERY_ANSWER,
     decode_query,
     decode_submit,
+    from_cluster,
 )
+from raft_actors.protocol.codec import Codec
 from tests.support.application.builders import Journal
 
 
@@ -60,6 +62,8 @@ class FakeGroup(MemoryGroup):
         self.rejection: LogFull | Overloaded | None = None
         """If set, the leader's peer rejects proposals with this."""
         self.rejected_classes = set(WriteClass)
+        self.caller_count = 0
+        """What each success reports. 0 allows no spare repeats."""
         self.batches: list[tuple[int, int]] = []
         """(member, number of commands or queries) of every call that was served."""
 
@@ -79,6 +83,13 @@ class FakeGroup(MemoryGroup):
         for applier in self.appliers:
             applier.restore([memoryview(saved)])
             applier.attach(EPOCH)
+
+    def serve(self, member_id: MemberId, method: str, data: bytes) -> bytes:
+        served = super().serve(member_id, method, data)
+        if not self.caller_count:
+            return served
+        codec: Codec[Any] = ANSWER if method == "submit" else QUERY_ANSWER
+        return codec.encode(from_cluster(self.cluster_id, codec.decode(served), caller_count=self.caller_count))
 
     def submit(self, member_id: MemberId, data: bytes) -> bytes:
         self.batches.append((member_id, decode_submit(data)[0].command_count))

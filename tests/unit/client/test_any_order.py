@@ -38,6 +38,7 @@ class Scenario:
             idle_ms_max=rng.choice((500, 5_000, 3_600_000)),
         )
         self.group = FakeGroup(rng.choice((1, 3, 5)), sessions=self.sessions)
+        self.group.caller_count = (1, 4, 64)[seed % 3]
         self.rigs = [
             Rig(self.group, limits=self._limits(), seed=seed, first_id=1 + number * 1_000_000)
             for number in range(rng.choice((1, 2, 3)))

@@ -102,6 +102,7 @@ class Caller:
 @pytest.fixture(autouse=True)
 def no_idle_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "IDLE_S", TIMEOUT_S)
+    monkeypatch.setattr(sender, "FIRST_LOSS_MS", ATTEMPT_MS)
 
 
 @pytest.fixture(params=[NearServers, FakeServers], ids=["near", "far"])
@@ -223,6 +224,29 @@ class TestTheSenderTakesOver:
         failure = future.exception(LONG_S)
         assert isinstance(failure, ClientClosed)
         assert failure.outcome == "unknown"
+
+
+class TestACarriedCall:
+    @pytest.fixture
+    def far(self) -> Iterator[Caller]:
+        caller = Caller(FakeServers())
+        with closing(caller.client):
+            caller.wait_for_fast_path()
+            yield caller
+
+    def test_its_answer_is_accepted_after_the_caller_has_handed_it_over(self, far: Caller) -> None:
+        far.servers.holding = True
+        future = far.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
+        future.attempt(0.01)
+        wait_for(lambda: any(not call.is_direct for call in tuple(far.client._batcher._calls.values())))
+        far.servers.release()
+        assert far.applied[int(future.result(LONG_S)) - 1] == b"x"
+
+    def test_an_answer_that_comes_during_the_hand_over_is_passed_on_once(self) -> None:
+        carried, forward = sender._CarriedCall(), mock.Mock()
+        carried.end(b"answer")
+        carried.forward_to(forward)
+        forward.assert_called_once_with(b"answer")
 
 
 class TestConcurrentCallers:

@@ -8,11 +8,15 @@ from raft_actors.client.operation import OperationKind
 from raft_actors.client.route import (
     DISTANT_READS,
     DISTANT_WRITES,
+    FIRST_LOSS_MS,
     HEAVY_LOSS_COUNT,
     LOSS_REMEMBERED,
     PATIENCE_MS_MAX,
+    PEAK_REMEMBERED_MS,
     REPEATS_MAX,
+    SPARE_REPEATS,
 )
+from raft_actors.protocol.client_messages import CALLER_REMEMBERED_MS
 from tests.support.client.world import Rig, applied, attempt_at, submits
 
 SOON_MS = 100
@@ -119,7 +123,7 @@ class TestQuickRepeats:
     def test_a_server_that_stays_silent_gets_no_further_repeats_and_is_replaced(self) -> None:
         rig = after_an_overtaken_write()
         number = rig.submit()
-        rig.pass_time(rig.limits.attempt_ms)
+        rig.pass_time(rig.limits.attempt_ms - 1)
         assert len(rig.calls) == 1 + REPEATS_MAX
         rig.group.elect(1)
         rig.effect = lambda _: "deliver"
@@ -200,6 +204,71 @@ class TestQuickRepeats:
         assert rig.batcher.open_fast_path(rig.now_ms) is not None
 
 
+class TestSpareRepeats:
+    @staticmethod
+    def among(caller_count: int, rig: Rig | None = None) -> Rig:
+        rig = rig or Rig().connected()
+        rig.group.caller_count = caller_count
+        return answer_after(rig, *[5] * 8)
+
+    @pytest.mark.parametrize(("caller_count", "calls"), [(1, 2), (SPARE_REPEATS, 2), (SPARE_REPEATS + 1, 1)])
+    def test_a_first_loss_is_repeated_unless_the_server_has_a_crowd(self, caller_count: int, calls: int) -> None:
+        rig = self.among(caller_count)
+        rig.submit()
+        rig.pass_time(FIRST_LOSS_MS - 1)
+        assert len(rig.calls) == 1
+        rig.pass_time(FIRST_LOSS_MS)
+        assert len(rig.calls) == calls
+
+    @pytest.mark.parametrize("caller_count", [1, 4, 64])
+    def test_the_callers_divide_them(self, caller_count: int) -> None:
+        rig = self.among(caller_count, after_an_overtaken_write())
+        rig.submit()
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert len(rig.calls) == 1 + REPEATS_MAX + SPARE_REPEATS // caller_count
+
+    def test_they_do_not_delay_a_failover(self) -> None:
+        rig = self.among(1)
+        rig.group.elect(1)
+        rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
+        number = rig.submit()
+        rig.pass_time(rig.limits.attempt_ms)
+        assert rig.report(number).server == 1
+
+    def test_a_recent_slow_answer_delays_them(self) -> None:
+        rig = answer_after(self.among(1))
+        rig.submit()
+        rig.pump()
+        rig.now_ms += SOON_MS
+        rig.deliver_held()
+        for pause_ms, calls in ((0, 1), (PEAK_REMEMBERED_MS, 2)):
+            rig.now_ms += pause_ms
+            answer_after(rig, *[5] * 8).submit()
+            rig.pass_time(SOON_MS)
+            assert len(rig.calls) == calls
+            rig.deliver_held()
+
+    def test_a_client_that_the_server_has_forgotten_has_none(self) -> None:
+        rig = self.among(1)
+        rig.now_ms += CALLER_REMEMBERED_MS
+        rig.submit()
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert len(rig.calls) == 1
+
+    def test_a_new_leaders_low_count_does_not_hide_the_crowd(self) -> None:
+        rig = self.among(1, self.among(64))
+        rig.submit()
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert len(rig.calls) == 1
+
+    def test_one_slow_commit_counts_once_however_often_it_was_repeated(self) -> None:
+        rig = self.among(1, after_an_overtaken_write())
+        rig.submit()
+        rig.pass_time(300)
+        rig.deliver_held()
+        assert rig.batcher._timeouts.usual_ms < 300 / 4
+
+
 class TestLookups:
     @staticmethod
     def with_member_1_silent(leader: int | None) -> tuple[Rig, int]:
@@ -221,6 +290,15 @@ class TestLookups:
         rig, _ = self.with_member_1_silent(1)
         rig.pass_time(rig.limits.attempt_ms - 1)
         assert [call.member_id for call in rig.calls].count(1) == 1
+
+    def test_a_lost_lookup_does_not_wait_as_long_as_the_last_leader_took(self) -> None:
+        rig = answer_after(Rig().connected(), *[5] * 8, 1_500)
+        rig.group.elect(None)
+        rig.effect = lambda call: "lose" if call.member_id == 1 else "deliver"
+        rig.submit(timeout_ms=60_000)
+        rig.pump()
+        [lookup] = [call for call in rig.calls if call.member_id == 1]
+        assert lookup.patient_until_ms - lookup.began_ms == rig.limits.attempt_ms
 
     def test_a_frozen_member_gets_few_lookups_and_a_bounded_number(self) -> None:
         rig, _ = self.with_member_1_silent(None)

@@ -60,11 +60,11 @@ def test_a_write_that_is_held_back_has_the_cause_of_the_earlier_write_of_its_key
         sim.sleep(0.001)
         sim.faults.heal()
         held = store.submit_put("k", 2)
-        sim.sleep(0.1)
+        sim.sleep(0.03)
         store.put("passes", 0)
         held.result()
     row = explained(sim.run).iloc[2]
-    assert (row["cause"], row["lost_calls_ms"], row["client_queue_ms"] > 100) == ("lost calls", 0, True)
+    assert (row["cause"], row["lost_calls_ms"], row["client_queue_ms"] > 30) == ("lost calls", 0, True)
 
 
 def test_an_attempt_that_its_caller_gave_up_was_slow_and_not_lost() -> None:
@@ -81,7 +81,7 @@ def test_an_attempt_that_its_caller_gave_up_was_slow_and_not_lost() -> None:
         sim.spawn(heal())
         store.put("k", 1)
     row = explained(sim.run).iloc[-1]
-    assert (sim.run.ops["attempts"].iloc[-1], row["cause"], row["lost_calls_ms"]) == (2, "disk", 0)
+    assert (sim.run.ops["attempts"].iloc[-1] > 1, row["cause"], row["lost_calls_ms"]) == (True, "disk", 0)
     assert row["disk_ms"] + row["delayed_appends_ms"] == pytest.approx(500, abs=5)  # the standby may decide
 
 

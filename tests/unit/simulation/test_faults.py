@@ -77,6 +77,7 @@ class TestNetwork:
         store.put("warm", 1)
         sim.faults.network("wan", round_trip_ms=[[40] * 3] * 3)
         assert 0.04 < seconds_of(sim, lambda: store.put("k", 1)) < 0.05
+        sim.sleep(0.1)  # the client has repeated its first slow put, and the next one would wait behind that
         for member in range(3):
             sim.faults.slow_disk(member, 30)
         assert 0.07 < seconds_of(sim, lambda: store.put("k", 2)) < 0.11

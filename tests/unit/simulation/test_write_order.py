@@ -130,16 +130,16 @@ class TestHeldBack:
     def test_it_fails_at_its_own_deadline_and_never_happens(self, sim: Simulation[kv.Client], store: kv.Client) -> None:
         began_s = sim.now_s
         with pytest.raises(kv.OperationError, match="earlier writes of the same key: try again") as raised:
-            store.put("a", "late", timeout_s=0.05)
+            store.put("a", "late", timeout_s=0.03)
         assert (raised.value.outcome, raised.value.retryable) == ("not_done", True)
-        assert sim.now_s - began_s == pytest.approx(0.05, abs=0.002)
+        assert sim.now_s - began_s == pytest.approx(0.03, abs=0.002)
         store.append("a", "!")
         assert store.get("a") == "early!"
 
     def test_cancelling_withdraws_it(self, sim: Simulation[kv.Client], store: kv.Client) -> None:
         async def cancelled() -> list[str]:
             late = asyncio.create_task(store.aio.put("a", "late"))
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.03)
             late.cancel()
             with pytest.raises(asyncio.CancelledError) as raised:
                 await late
@@ -151,7 +151,7 @@ class TestHeldBack:
 
     def test_closing_the_client_ends_it_unsent(self, sim: Simulation[kv.Client], store: kv.Client) -> None:
         late = store.submit_put("a", "late")
-        sim.sleep(0.05)
+        sim.sleep(0.03)
         store.close()
         error = late.exception()
         assert isinstance(error, kv.OperationError)
