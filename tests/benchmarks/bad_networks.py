@@ -11,6 +11,8 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
@@ -22,25 +24,41 @@ from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
 
 RAY: Final = "ray"
+RATE_MUST: Final = 0.9
+OTHER_MUST: Final = 0.85
 
 
 class Row(NamedTuple):
     title: str
     trial: str
+    """A name of `TRIALS`, or several with spaces between them."""
     figure: str
-    must: float = 0.9
-    """How many times better than the base the figure must be. The base is c53b865f, a commit of release 2.4."""
+    must: float | None = None
+    """How many times better than the base the figure must be. The base is 1c03e02e, release 2.5.0.
+    None: `RATE_MUST` for a rate, and otherwise `OTHER_MUST`."""
     aim: float = 1
 
 
+FAR_TAIL: Final = (
+    Row("0.5 % loss, one put after another: p99.9, ms", "puts-0.5", "p99.9", 3, 8),
+    Row("the same at 10 %", "puts-10", "p99.9", 3, 8),
+    Row("the same at 20 %: p99, ms", "puts-20", "p99", 1.7, 4),
+    Row("10 % loss, 50 operations a second: p99.9, ms", "steady-10", "p99.9", 2.5, 6),
+    Row("10 % loss, one get after another: p99.9, ms", "gets-10", "p99.9", 3, 8),
+    Row("10 % loss, one put after another, five members: p99.9, ms", "five-members", "p99.9", 3, 8),
+    Row("10 % loss, 4 clients with 2 operations a second each: p99.9, ms", "slow-clients", "p99.9", 2.5, 6),
+    Row("20 % loss, 16 clients with 10 operations a second each: p99, ms", "crowd-20", "p99"),
+)
 ROWS: Final = (
+    *FAR_TAIL,
+    Row("failed operations of those rows, in all seeds", " ".join(row.trial for row in FAR_TAIL), "failed"),
     Row("5 % loss, 50 operations a second: p99, ms", "loss-5", "p99"),
     Row("10 % loss: p90, ms", "loss-10", "p90"),
     Row("20 % loss: p90, ms", "loss-20", "p90"),
     Row("20 % loss: failed operations of all seeds", "loss-20", "failed"),
     Row("5 % loss, a blocking caller: calls a second", "blocking", "rate"),
-    Row("5 % loss between the members, a lone put: mean of the slowest tenth, ms", "lost-appends", "put", 3, 4.5),
-    Row("the same for a get", "lost-appends", "get", 1.4, 2),
+    Row("5 % loss between the members, a lone put: mean of the slowest tenth, ms", "lost-appends", "put"),
+    Row("the same for a get", "lost-appends", "get"),
     Row("a failover under 10 % loss: median behind the first client, ms", "failover", "p50"),
     Row("the same: p90, ms", "failover", "p90"),
     Row("the same: failed puts of all seeds", "failover", "failed"),
@@ -58,12 +76,26 @@ ROWS: Final = (
     Row("the same, in the last 10 s", "overload", "last rate"),
     Row("overload at 30 ms and 5 % loss: puts a second", "overload-loss", "rate"),
     Row("the same, in the last 10 s", "overload-loss", "last rate"),
+    Row("the same with three members", "overload-loss-members", "last rate"),
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
-    Row("the same: lookups of the leader", "collapse-3", "lookups", 1),
+    Row("the same: lookups of the leader", "collapse-3", "lookups"),
+    *(
+        Row(f"{count} clients, overload at {what}", f"{trial}-{count}", figure)
+        for count in network_trials.FEW_CLIENTS
+        for what, trial, figure in (
+            ("30 ms: puts a second", "overload", "rate"),
+            ("30 ms and 5 % loss: puts a second", "overload-loss", "rate"),
+            ("45 ms: puts a second in the last 10 s", "collapse-clients", "last rate"),
+        )
+    ),
+    Row("1 client, overload at 400 ms and 5 % loss: puts a second in the last 10 s", "slow-server-1", "last rate"),
+    Row("the same for 4 clients", "slow-server-4", "last rate"),
+    Row("every tenth get costs 60 ms: gets a second", "costly-reads", "rate"),
+    Row("the same under 5 % loss", "costly-reads-loss", "rate"),
     Row("large puts and slow disks, 60 callers: answers over those of 12", "long-queue", "callers share", 0.75, 0.95),
     Row("the same for 20 new puts a second", "long-queue", "steady share", 0.7, 0.95),
-    Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls", 4, 7),
+    Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls"),
     Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
     Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
@@ -85,14 +117,17 @@ ROWS: Final = (
 def run_bad_networks(
     trees: Mapping[str, Path], trials: Sequence[str], seeds: int, seconds: float, say: Callable[[str], object]
 ) -> Run:
-    """Runs each trial with each seed in each tree. The trees alternate, which matters on Ray."""
-    results: Results = {}
-    for trial in trials:
-        results[trial] = {label: [] for label in trees}
-        for seed in range(seeds):
-            for label, tree in trees.items():
-                say(f"{trial}, seed {seed}: {label}")
-                results[trial][label].append(_in_tree(tree, trial, seed, *([seconds] if trial == RAY else [])))
+    """Runs each trial with each seed in each tree. Simulations run side by side. On Ray, the trees alternate."""
+
+    def run(trial: str, seed: int, label: str) -> Turn:
+        say(f"{trial}, seed {seed}: {label}")
+        return _in_tree(trees[label], trial, seed, *([seconds] if trial == RAY else []))
+
+    results: Results = {trial: {label: [] for label in trees} for trial in trials}
+    runs = list(product(trials, range(seeds), trees))
+    with ThreadPoolExecutor(1 if RAY in trials else os.cpu_count()) as threads:
+        for (trial, _, label), turn in zip(runs, threads.map(lambda each: run(*each), runs), strict=True):
+            results[trial][label].append(turn)
     sentences = [f"Simulated figures are medians of {seeds} seeds."] if set(trials) != {RAY} else []
     if RAY in trials:
         sentences.append(f"On Ray: {conditions(Size(turns=seeds))}.")
@@ -111,9 +146,13 @@ def _in_tree(tree: Path, *arguments: object) -> Turn:
 def target_rows(results: Results) -> list[dict[str, str]]:
     """One row for each figure that was measured: each tree's median, and with a base how many times better ours is."""
     rows = []
-    for row in (row for row in ROWS if row.trial in results):
+    for row in ROWS:
+        if not (measured := [results[trial] for trial in row.trial.split() if trial in results]):
+            continue
         combine = sum if row.figure.endswith("failed") else max if row.figure == "slowest" else median
-        values = {label: combine(turn[row.figure] for turn in turns) for label, turns in results[row.trial].items()}
+        values = {
+            label: combine(turn[row.figure] for each in measured for turn in each[label]) for label in measured[0]
+        }
         cells = {"trial": row.title} | {label: short(value) for label, value in values.items()}
         if BASE in values:
             cells |= _compared(row, values[BASE], values[HERE])
@@ -126,7 +165,7 @@ def _compared(row: Row, base: float, here: float) -> dict[str, str]:
         return {"times better": "-", "reached": "MISSED" if here else "aim"}
     if row.figure.endswith("share"):  # a ratio already, and the base's may be 0
         return {"times better": "-", "reached": reached(here, row.must, row.aim)}
-    larger, smaller = (here, base) if row.figure.endswith("rate") else (base, here)
+    larger, smaller, must = (here, base, RATE_MUST) if row.figure.endswith("rate") else (base, here, OTHER_MUST)
     if not smaller:
         return {"times better": "-", "reached": "-"}
-    return {"times better": f"{larger / smaller:.2f}", "reached": reached(larger / smaller, row.must, row.aim)}
+    return {"times better": f"{larger / smaller:.2f}", "reached": reached(larger / smaller, row.must or must, row.aim)}

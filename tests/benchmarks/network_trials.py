@@ -31,7 +31,11 @@ MIXED: Final = ("put", "get")
 STEP_MS: Final = (0.1, 0.3)
 """What a server needs for each call, unless it is overloaded."""
 BUSY_CLIENTS: Final = 64
+FEW_CLIENTS: Final = (4, 8, 16)
 FAILOVERS: Final = 25
+POOLED_RUNS: Final = 4
+POOLED_CALLS: Final = 600
+"""A figure of the far tail pools this many simulations, with this many operations each."""
 BUSY_KEY_WRITES: Final = 2_000
 LARGE_VALUE: Final = bytes(500_000)
 APPENDS: Final = ("append_entries", "request")
@@ -92,6 +96,11 @@ class Load:
             with self._timed():
                 self._call(store, ops)
 
+    def counted(self, store: kv.Client, count: int, ops: Sequence[str]) -> None:
+        for _ in range(count):
+            with self._timed():
+                self._call(store, ops)
+
     def latencies(self) -> Figures:
         return percentiles(self.took_ms) | {"failed": len(self.took_ms) - len(self.succeeded_at_s)}
 
@@ -100,7 +109,7 @@ class Load:
 
 
 def percentiles(values: Sequence[float]) -> Figures:
-    return {f"p{each}": sorted(values)[math.ceil(each / 100 * len(values)) - 1] for each in (50, 90, 99)}
+    return {f"p{each}": sorted(values)[math.ceil(each / 100 * len(values)) - 1] for each in (50, 90, 99, 99.9)}
 
 
 def slowest_tenth(values: Sequence[float]) -> float:
@@ -160,16 +169,19 @@ class Trial:
         return methods
 
     def overload(self, call_ms: float, rng: Random) -> None:
-        """Gives each server one processor, which takes the clients' calls in order, for `call_ms` on average.
+        self.queue_calls(lambda _: call_ms * rng.uniform(0.5, 1.5))
+
+    def queue_calls(self, cost_ms: Callable[[bytes], float]) -> None:
+        """Gives each server one processor, which takes the clients' calls in order, each for `cost_ms` of its bytes.
 
         `Durations.step_ms` cannot do that, because the simulator's calls do not wait for each other.
         """
         timeline, free_us = self.sim._world.timeline, dict[Any, int]()
 
-        def enqueue(server: Any, receive: Callable[..., None], *call: Any) -> None:
-            cost_us = round(1000 * call_ms * rng.uniform(0.5, 1.5))
+        def enqueue(server: Any, receive: Callable[..., None], method: str, data: bytes, *rest: Any) -> None:
+            cost_us = round(1000 * cost_ms(data))
             free_us[server] = max(free_us.get(server, 0), timeline.now_us) + cost_us
-            timeline.after(free_us[server] - timeline.now_us, server, receive, *call)
+            timeline.after(free_us[server] - timeline.now_us, server, receive, method, data, *rest)
 
         for member in self.sim._world.members.values():
             server: Any = member.application
@@ -194,6 +206,40 @@ def blocking(share: float, seed: int, seconds: float = 20) -> Figures:
         load, began_s = trial.new_load(), trial.sim.now_s
         load.blocking(trial.store, seconds)
         return {"rate": load.rate(began_s, trial.sim.now_s)}
+
+
+def far_tail(work: Callable[[Trial, Load, int], object], share: float, seed: int, **size: int) -> Figures:
+    """The latencies of several simulations together. Loss begins after 20 operations of each client."""
+    loads = []
+    for each in range(seed * POOLED_RUNS, (seed + 1) * POOLED_RUNS):
+        with simulated(each, **size) as trial:
+            work(trial, trial.new_load(), 20 * len(trial.stores))
+            trial.drop(share)
+            loads.append(trial.new_load())
+            work(trial, loads[-1], POOLED_CALLS)
+    took_ms = [ms for load in loads for ms in load.took_ms]
+    return percentiles(took_ms) | {"failed": sum(load.latencies()["failed"] for load in loads)}
+
+
+def one_after_another(op: str, trial: Trial, load: Load, count: int) -> None:
+    load.counted(trial.store, count, [op])
+
+
+def at_a_rate(rate: int, trial: Trial, load: Load, count: int) -> None:
+    seconds = count / rate / len(trial.stores)
+    trial.sim.gather(*(load.steady(store, seconds, rate=rate) for store in trial.stores))
+
+
+def costly_reads(share: float, seed: int, seconds: float = 10) -> Figures:
+    """Every tenth get of a blocking caller costs the server 60 ms, and so does each repeat of that get."""
+    with simulated(seed) as trial:
+        trial.drop(share)
+        trial.queue_calls(lambda data: 60 if b"costly" in data else 0)
+        began_s, count = trial.sim.now_s, 0
+        while trial.sim.now_s < began_s + seconds:
+            count += 1
+            trial.store.get("cheap" if count % 10 else "costly")
+        return {"rate": count / seconds}
 
 
 def lost_appends(seed: int, seconds: float = 10) -> Figures:
@@ -254,9 +300,9 @@ def failover(seed: int, count: int = FAILOVERS) -> Figures:
     return behind_the_first(loads)
 
 
-def overload(members: int, call_ms: float, share: float, seed: int) -> Figures:
+def overload(members: int, call_ms: float, share: float, seed: int, clients: int = BUSY_CLIENTS) -> Figures:
     """Each client makes one put after another. Suddenly each call costs a server `call_ms`, for 30 s."""
-    with simulated(seed, members, BUSY_CLIENTS) as trial:
+    with simulated(seed, members, clients) as trial:
         sim, load = trial.sim, trial.new_load()
         trial.drop(share)
         calm_s = 0.6 if share else 0.1  # long enough for most clients to notice the loss
@@ -267,6 +313,12 @@ def overload(members: int, call_ms: float, share: float, seed: int) -> Figures:
         sim.gather(*tasks)
         rates = {"rate": load.rate(began_s, began_s + 30), "last rate": load.rate(began_s + 20, began_s + 30)}
         return rates | {"lookups": calls.count("query")}
+
+
+def slow_server(clients: int, seed: int, count: int = 10) -> Figures:
+    """A call suddenly costs 400 ms, under a loss of 5 %. A run has few answers, so these are means of `count` runs."""
+    runs = [overload(1, 400, 0.05, each, clients) for each in range(seed * count, (seed + 1) * count)]
+    return {name: mean(run[name] for run in runs) for name in runs[0]}
 
 
 def long_queue(seed: int, seconds: float = 30) -> Figures:
@@ -410,9 +462,18 @@ async def _failover_on_ray(inject: faults.Faults, number: int) -> Load:
     return load
 
 
+PUTS: Final = partial(one_after_another, "put")
 TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     **{f"loss-{round(100 * share)}": partial(loss, share) for share in (0.05, 0.1, 0.2)},
     "blocking": partial(blocking, 0.05),
+    **{f"puts-{100 * share:g}": partial(far_tail, PUTS, share) for share in (0.005, 0.1, 0.2)},
+    "steady-10": partial(far_tail, partial(at_a_rate, RATE), 0.1),
+    "gets-10": partial(far_tail, partial(one_after_another, "get"), 0.1),
+    "five-members": partial(far_tail, PUTS, 0.1, members=5),
+    "slow-clients": partial(far_tail, partial(at_a_rate, 2), 0.1, clients=4),
+    "crowd-20": partial(far_tail, partial(at_a_rate, 10), 0.2, clients=16),
+    "costly-reads": partial(costly_reads, 0),
+    "costly-reads-loss": partial(costly_reads, 0.05),
     "lost-appends": lost_appends,
     "failover": failover,
     "busy-key": busy_key,
@@ -422,6 +483,11 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "many-readers": partial(overloaded_readers, 16, 2),
     "overload": partial(overload, 1, 30, 0),
     "overload-loss": partial(overload, 1, 30, 0.05),
+    **{f"overload-{count}": partial(overload, 1, 30, 0, clients=count) for count in FEW_CLIENTS},
+    **{f"overload-loss-{count}": partial(overload, 1, 30, 0.05, clients=count) for count in FEW_CLIENTS},
+    **{f"collapse-clients-{count}": partial(overload, 1, 45, 0, clients=count) for count in FEW_CLIENTS},
+    **{f"slow-server-{count}": partial(slow_server, count) for count in (1, 4)},
+    "overload-loss-members": partial(overload, 3, 30, 0.05),
     "collapse": partial(overload, 1, 45, 0),
     "collapse-3": partial(overload, 3, 45, 0),
     "long-queue": long_queue,

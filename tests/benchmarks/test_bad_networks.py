@@ -20,6 +20,12 @@ def test_a_higher_rate_and_a_lower_latency_are_better_and_a_failure_misses_the_t
     assert judged == [("0.95", "must"), ("-", "MISSED"), ("0.80", "MISSED"), ("-", "-")]
 
 
+def test_a_failure_in_any_trial_of_the_far_tail_misses_the_target() -> None:
+    fine, failed = {"p99.9": 50, "failed": 0}, {"p99.9": 50, "failed": 1}
+    rows = target_rows({"puts-10": {"base": [fine], "here": [fine]}, "gets-10": {"base": [fine], "here": [failed]}})
+    assert (rows[-1]["here"], rows[-1]["reached"]) == ("1", "MISSED")
+
+
 @pytest.mark.long
 def test_a_store_whose_queue_is_three_seconds_long_serves_at_least_half_its_capacity() -> None:
     assert network_trials.overload(members=1, call_ms=45, share=0, seed=0)["last rate"] >= 1000 / 45 / 2
@@ -29,6 +35,15 @@ def test_a_store_whose_queue_is_three_seconds_long_serves_at_least_half_its_capa
 def test_a_blocking_caller_does_not_wait_for_a_timeout_at_each_loss() -> None:
     """That would allow about 14 calls a second."""
     assert network_trials.blocking(share=0.05, seed=0, seconds=4)["rate"] >= 3 * 14
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("op", network_trials.MIXED)
+def test_neither_a_first_loss_nor_a_run_of_losses_costs_a_timeout(op: str) -> None:
+    with network_trials.simulated(seed=0) as trial:
+        trial.sim.faults.drop(request=0.3, method="submit" if op == "put" else "query")
+        (load := trial.new_load()).counted(trial.store, 100, [op])
+    assert 40 <= max(load.took_ms) < 400
 
 
 @pytest.mark.long

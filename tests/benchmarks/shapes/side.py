@@ -26,6 +26,9 @@ import psutil
 import ray
 
 from raft_actors import kv
+from raft_actors.core.types import MemberId
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import server_name
 from tests.benchmarks.durable.actors import SubjectActors
 from tests.benchmarks.durable.rivals.counters import Counters
 from tests.benchmarks.durable.table import DurableShape
@@ -196,13 +199,22 @@ class Side:
     def _load(self, candidate: Candidate, seconds: float) -> Turn:
         pids = ray.get([each.begin_turn.remote(candidate, self._work) for each in self._callers])
         kinds = self._kinds() | dict.fromkeys(pids, "callers")
+        submit_count = self._submit_count()
         before_s = cpu_s(kinds)
         from_s = time.monotonic() + LEAD_S
         runs = ray.get([each.run.remote(from_s, from_s + seconds) for each in self._callers])
         used_s = by_kind(kinds, before_s, cpu_s(kinds))
         ray.get([each.end_turn.remote() for each in self._callers])
         latencies_s = [latency_s for of_caller, _ in runs for latency_s in of_caller]
-        return summary(latencies_s, max(ended_s for _, ended_s in runs) - from_s, used_s)
+        turn = summary(latencies_s, max(ended_s for _, ended_s in runs) - from_s, used_s)
+        # For a lone put, each call above one is a repeat. Other systems call none of our servers.
+        return turn | {"calls_per_put": (self._submit_count() - submit_count) / len(latencies_s) or 1}
+
+    def _submit_count(self) -> int:
+        """How many calls with writes the store's servers have answered."""
+        servers = [find_actor(server_name(str(self._name), MemberId(number))) for number in range(MEMBERS)]
+        rows = ray.get([server.status.remote() for server in servers], timeout=TIMEOUT_S)
+        return sum(sum(row["requests"]["submit"]["counts"]) for row in rows)
 
     def _first_contact(self) -> Turn:
         task = ray.remote(max_calls=1)(first_contact)

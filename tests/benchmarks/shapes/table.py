@@ -63,10 +63,13 @@ OPERATIONS: Final = {
     "lock": "lock and release",
 }
 
+LONE_PUT: Final = (Target("per_s", NO_WORSE), Target("calls_per_put", 0.99))
+"""On a healthy network, at most one put in a hundred may be repeated."""
+
 SHAPES: Final = {
     "help": Shape(None, "help", (Target("help_ms", NO_WORSE), Target("start_help_ms"), Target("usage_error_ms"))),
     # Neighbours share their store and their callers, which take long to start.
-    "far-put": Shape("far", Load("put"), (Target("p50_ms"),)),
+    "far-put": Shape("far", Load("put"), (Target("p50_ms"), *LONE_PUT)),
     "far-get": Shape("far", Load("get"), (Target("p50_ms"),)),
     "far-lease-get": Shape("far", Load("lease get"), (Target("p50_ms", NO_WORSE),)),
     "first-contact": Shape(
@@ -77,7 +80,7 @@ SHAPES: Final = {
     "far-16-get": Shape("far", Load("get", 16), (Target("per_s"),)),
     "far-16-lease-get": Shape("far", Load("lease get", 16), (Target("per_s", NO_WORSE),)),
     "near-16-put": Shape("near", Load("put", 16), (Target("per_s", NO_WORSE),)),
-    "near-put": Shape("near", Load("put"), (Target("p50_ms", NO_WORSE),)),
+    "near-put": Shape("near", Load("put"), (Target("p50_ms", NO_WORSE), *LONE_PUT)),
     "near-get": Shape("near", Load("get"), (Target("p50_ms"),)),
     "near-lease-get": Shape("near", Load("lease get"), (Target("p50_ms", NO_WORSE),)),
     "aio-256": Shape("near", Load("put", coroutines=256), (Target("per_s", NO_WORSE),)),
