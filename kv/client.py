@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from raft_actors.checks import TIME_LIMIT, WAIT, checked, unchecked
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.operation_rows import Records
+from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import SharedClient, share_client
@@ -127,6 +128,8 @@ class Client:
             ConfigError: `group` is not a valid store name.
             InvalidArgument: `label` is not a valid name, or `consistency` is unknown.
         """
+        if not runtime.is_simulated:
+            reject_real_store("kv.Client")
         self.group = group = group if runtime.is_simulated else stand_ins.resolve(check_group(group))
         self._scope = stand_ins.scope_of(group) if make_client is None else None
         """Set if the store belongs to a test. This client then ends with that store."""

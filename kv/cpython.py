@@ -12,9 +12,11 @@ import gc
 import io
 import pickle
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from types import FrameType
 from typing import Any, Final
 
 # -- unpicklers --------------------------------------------------------------------------------------------------------
@@ -90,6 +92,12 @@ class SubstitutingUnpickler(ObservedUnpickler):
 def globals_of_callers() -> Iterator[dict[str, Any]]:
     """Yields the global variables of each function that this thread is in, innermost first."""
     return (frame.f_globals for frame, _line in traceback.walk_stack(sys._getframe(1)))
+
+
+def stack_of(thread: threading.Thread) -> list[tuple[FrameType, int]]:
+    """Returns the frames that another thread is in, with their lines, innermost first."""
+    frame = sys._current_frames().get(thread.ident or 0)
+    return [] if frame is None else list(traceback.walk_stack(frame))
 
 
 # -- event loops and tasks --------------------------------------------------------------------------------------------

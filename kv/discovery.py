@@ -6,6 +6,7 @@ from typing import Final
 
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
+from raft_actors.client.redirection import reject_real_store, this_thread
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -53,7 +54,11 @@ def connect(
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    name = stand_ins.resolve(check_group(name))
+    check_group(name)
+    if (task := this_thread.task) is not None:
+        return task.connect(Client, timeout_s=timeout_s, consistency=consistency, allow_pickle=allow_pickle)
+    reject_real_store("kv.connect")
+    name = stand_ins.resolve(name)
     scope = stand_ins.scope_of(name)
     # A test's in-memory store has no actors to ask.
     if scope is not None and scope.stand_in is not None:

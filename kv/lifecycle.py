@@ -16,6 +16,7 @@ from typing import Any, Final
 from raft_actors.application.settings import is_of_own_class
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.client.discovery import RunningOptions
+from raft_actors.client.redirection import reject_real_store, this_thread
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
@@ -170,7 +171,7 @@ def start(
         store.put("job-17", "queued")
     """
     check_group(name)
-    if stand_ins.is_replaced(name):
+    if _is_replaced(name, "kv.start"):
         if restore not in (None, RestoreConfig()):
             LOG.warning("store=%s belongs to a test, so the argument restore has no effect", name)
         client = connect(name, allow_pickle=allow_pickle)
@@ -195,6 +196,14 @@ def start(
     if config is not None and began != "created":
         warn_of_other_quota(client, config.limits)
     return client
+
+
+def _is_replaced(name: str, call: str) -> bool:
+    """Whether the name means a simulation's or a test's store. Raises like `reject_real_store`."""
+    if this_thread.task is not None:
+        return True
+    reject_real_store(call)
+    return stand_ins.is_replaced(name)
 
 
 def warn_of_other_quota(client: Client, given: Limits) -> None:
@@ -315,6 +324,7 @@ def status(name: str = "default", *, timeout_s: float | UseDefault | None = USE_
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    reject_real_store("kv.status")
     if is_ray_client():
         return run_as_task(lambda left_s, _: status(name, timeout_s=left_s), timeout_s)
     timeout_s = finite_s(limit_or_default_s(timeout_s, ASK_TIMEOUT_S))
@@ -332,6 +342,7 @@ def membership(name: str = "default") -> Members:
         ConfigError: The name is not valid.
         UnsupportedEnvironment: `ray.init` has not been called.
     """
+    reject_real_store("kv.membership")
     return Members(stand_ins.resolve(name))
 
 
@@ -371,7 +382,7 @@ def shutdown(
         ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         UnknownStore: Nothing of this name runs on the Ray cluster.
     """
-    if stand_ins.is_replaced(name):  # a test's store keeps running, so that the test can inspect it
+    if _is_replaced(name, "kv.shutdown"):  # a test's store keeps running, so that the test can inspect it
         return
     if is_ray_client():
         shut_down_as_task(lambda: shutdown(name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s))

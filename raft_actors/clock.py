@@ -214,6 +214,9 @@ class ClientRuntime:
         notebook = sys.modules.get("IPython")
         return notebook is None or notebook.get_ipython() is None
 
+    def require_caller(self) -> None:
+        """Raises `UnsupportedEnvironment` in a simulation, if the calling thread is not this process's."""
+
     def require_own_loop(self) -> None:
         """Raises if a wait in the running event loop would never end. In real time, that is a simulation's loop."""
         try:

@@ -466,6 +466,7 @@ class HeldLease:
 
     async def release(self, waiter: Waiter, timeout_s: float | UseDefault | None) -> None:
         """Releases the lease and waits for the store. Continues in the background if no answer arrives."""
+        self.leases.calls.runtime.require_caller()
         try:
             if self.alive:
                 waiter.require_may_wait()

@@ -21,6 +21,7 @@ from ray.exceptions import RayError
 from raft_actors._exports import warn_of_old_name
 from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
+from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import limit_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.closing import Closing
@@ -547,6 +548,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    reject_real_store("faults.connect")
     timeout_s = limit_s(timeout_s)
     with head_timeout(timeout_s):
         return _connect(check_group(name), seed, timeout_s)

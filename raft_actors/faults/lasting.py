@@ -46,8 +46,8 @@ class LastingFaults(Generic[Process]):
     def __init__(self) -> None:
         self.active: dict[tuple[str, Node], ActiveFault[Process]] = {}
         """By subject and process, such as ("run", "s0")."""
-        self.down: dict[int, Fault] = {}
-        """By member: the kill with `stay_down` that keeps the member down."""
+        self.down: dict[Node, Fault] = {}
+        """By member or simulated task: the kill with `stay_down` that keeps it down."""
 
     def reject_conflict(self, kind: str, nodes: Iterable[Node], now_ns: int) -> None:
         """Raises `FaultFailed` if a fault of this kind would cut short one of another kind in these processes."""
@@ -91,11 +91,11 @@ class LastingFaults(Generic[Process]):
     def note_killed(self, nodes: Sequence[Node], now_ns: int) -> None:
         self.log_ends([*self.pop("run", nodes), *self.pop("disk", nodes)], now_ns)
 
-    def keep_down(self, member: int, fault: Fault, now_ns: int) -> None:
+    def keep_down(self, member: Node, fault: Fault, now_ns: int) -> None:
         self.end_downtime(member, now_ns)
         self.down[member] = fault
 
-    def end_downtime(self, member: int, now_ns: int) -> bool:
+    def end_downtime(self, member: Node, now_ns: int) -> bool:
         """Ends the kill that keeps the member down. Returns whether there was one."""
         if (fault := self.down.pop(member, None)) is not None:
             fault.ended_ns = now_ns

@@ -88,15 +88,19 @@ def roles_among(nodes: Collection[Node], connected: Collection[Node]) -> set[Nod
 
 
 def check_kill(node: Node, only: str | None, stay_down: bool) -> None:
-    if stay_down and (only is not None or isinstance(node, str)):
+    if stay_down and (only is not None or member_of_node(node) != node):
         raise FaultFailed(
             f"only whole members can be kept down, not one of their processes: call kill({member_number(node)}, "
             "stay_down=True)"
         )
 
 
-def process_names(node: Node, only: str | None) -> list[Node]:
-    """Returns the names of the target processes, the peer first."""
+def process_names(node: Node, only: str | None, *, has_tasks: bool = False) -> list[Node]:
+    """Returns the names of the target processes, the peer first. `has_tasks`: a label may name a simulated task."""
+    if has_tasks and _is_client(node):
+        if only is not None:
+            raise FaultFailed(f"a task has one process, so only={only!r} selects nothing of {node!r}: leave it out")
+        return [node]
     member = member_number(node)
     peer, server = member, f"s{member}"
     if only is None:
@@ -112,6 +116,7 @@ def member_number(node: Node) -> int:
     if not isinstance(number, int):
         raise FaultFailed(
             f"{node!r} is not a member or a server: process faults cannot target clients, which run in user "
-            "processes. Pass a member's number as an int, 'leader', 'follower', or a server as in 's0'"
+            "processes. Pass a member's number as an int, 'leader', 'follower', or a server as in 's0'. Only a "
+            "simulation can hit a worker, by the label that sim.task gave it"
         )
     return number

@@ -16,8 +16,9 @@ from raft_actors.errors import ConfigError, UnsupportedEnvironment
 from raft_actors.kv import cpython
 from raft_actors.network.names import not_simulated
 from raft_actors.simulation.event_loop import to_us
+from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
-from raft_actors.simulation.virtual_time import VirtualTime
+from raft_actors.simulation.virtual_time import Caller
 from raft_actors.simulation.world import World
 from raft_actors.sockets.server_link import NotSent
 
@@ -25,25 +26,26 @@ T = TypeVar("T")
 
 PAUSE_US_MIN: Final = 100
 """The shortest pause of a worker that is not woken. Without it, one that polls the clock would stop the clock."""
+SEND_US: Final = 10
+"""How long a task's request takes to leave its process. A kill can then come between a request and the line before."""
 INSTANT_CALLS_MAX: Final = 10_000
 """The most calls that a client may begin and end while the clock stands still, as it can with durations of 0."""
 
 
 class SimulatedRuntime(ClientRuntime):
-    """The runtime of one simulated process. Every operation reads its clock first, which rejects other threads."""
+    """The runtime of one simulated process. Every operation asks for its id first, which rejects other processes."""
 
     is_simulated = True
 
-    def __init__(self, time: VirtualTime, rng: Random, process_id: int) -> None:
+    def __init__(self, time: Caller, rng: Random, process_id: int) -> None:
         self._time = time
         self.rng = rng
         self._process_id = process_id
         self.wait_until = time.wait_until
-        self.require_usable = time.require_usable
 
     def _now_us(self) -> int:
         self._time.require_thread()
-        return self._time.timeline.now_us
+        return self._time.now_us
 
     def now_s(self) -> float:
         return self._now_us() / SECOND_US
@@ -55,13 +57,14 @@ class SimulatedRuntime(ClientRuntime):
         return self._now_us() * 1000
 
     def lease_clock_s(self) -> float:
-        return self.now_s()
+        """Any thread may read `lease.alive`."""
+        return self._time.now_us / SECOND_US
 
     def time_of_day_ns(self) -> int:
         return (BEGAN_US + self._now_us()) * 1000
 
     def process_id(self) -> int:
-        self._time.require_thread()  # a recorded operation asks this first, and must not use up a number
+        self._time.require_caller()  # a recorded operation asks this first, and must not use up a number
         return self._process_id
 
     def host_name(self) -> str:
@@ -97,8 +100,11 @@ class SimulatedRuntime(ClientRuntime):
         """To any other loop, such as a notebook's, the whole simulation is a computation."""
         return loop is self._time.loop
 
+    def require_caller(self) -> None:
+        self._time.require_caller()
+
     def require_own_loop(self) -> None:
-        self._time.require_thread()
+        self._time.require_caller()
         if cpython.running_loop() is not self._time.loop:
             raise UnsupportedEnvironment(
                 "a simulated client was awaited in an event loop that has no virtual time, as that of asyncio.run, so "
@@ -112,7 +118,7 @@ class SimulatedRuntime(ClientRuntime):
 class _SimulatedWorker:
     """Replaces a background thread: each round of its step is an event."""
 
-    def __init__(self, time: VirtualTime, step: Step, delay_s: float = 0.0) -> None:
+    def __init__(self, time: Caller, step: Step, delay_s: float = 0.0) -> None:
         self._time = time
         self._step: Step | None = step
         """None once the work has ended."""
@@ -134,7 +140,7 @@ class _SimulatedWorker:
 
     def _schedule(self, delay_us: int) -> None:
         self._round += 1
-        self._time.timeline.after(delay_us, None, self._run, self._round)
+        self._time.after(delay_us, self._run, self._round)
 
     def _run(self, number: int) -> None:
         if number != self._round or self._step is None:
@@ -152,7 +158,7 @@ class _FutureWaiters(list[Any]):
     """Lets `concurrent.futures.wait` and `as_completed` wait in virtual time. Each adds a waiter to the list of every
     future, and then blocks on the waiter's `event`."""
 
-    def __init__(self, time: VirtualTime) -> None:
+    def __init__(self, time: Caller) -> None:
         super().__init__()
         self._time = time
 
@@ -163,7 +169,7 @@ class _FutureWaiters(list[Any]):
 
 
 class _SimulatedEvent(threading.Event):
-    def __init__(self, time: VirtualTime) -> None:
+    def __init__(self, time: Caller) -> None:
         super().__init__()
         self._time = time
 
@@ -224,3 +230,26 @@ class SimulatedServers:
 
     def close(self) -> None:
         """The world outlives its clients."""
+
+
+class TaskServers(SimulatedServers):
+    """The servers as a task's process sees them: once it is killed, it sends nothing and receives nothing."""
+
+    def __init__(self, world: World, process: TaskProcess) -> None:
+        super().__init__(world, process.label)
+        self._process = process
+
+    def begin(
+        self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0
+    ) -> bool:
+        answered = partial(self._answered, done)
+        self._process.after(SEND_US, self._send, member_id, method, data, answered, operations)
+        return True
+
+    def _send(self, *call: Any) -> None:
+        if self._process.is_alive:
+            super().begin(*call)
+
+    def _answered(self, done: Callable[[bytes | None], None], answer: bytes | None) -> None:
+        if self._process.is_alive:
+            self._process.after(0, done, answer)

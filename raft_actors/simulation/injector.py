@@ -4,13 +4,15 @@ It answers the calls of the injector actor (faults/injector.py), and shares that
 valid, whom "leader" means, when a fault ends, and whether it took effect. Only the means differ. All nodes obey one
 plan, so a rule needs no distribution, and no call takes virtual time.
 
-A process is named as in a plan: a peer by its member's number, its server as "s0". A killed process starts again when
-its restart time has passed and no fault holds it back: neither `stay_down`, nor a pause that began while it was down.
+A process is named as in a plan: a peer by its member's number, its server as "s0", a task by its label. A killed
+process starts again when its restart time has passed and no fault holds it back: neither `stay_down`, nor a pause that
+began while it was down.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -38,8 +40,9 @@ from raft_actors.recording.schema import Row
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.observer import ProcessKind
-from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess
-from raft_actors.simulation.virtual_time import VirtualTime
+from raft_actors.simulation.tasks.task import Task
+from raft_actors.simulation.timeline import SECOND_US
+from raft_actors.simulation.virtual_time import Caller, VirtualTime
 from raft_actors.simulation.world import World
 
 SIMULATED_FAULTS: Final = ("kill", "restart", "pause", "slow")
@@ -55,16 +58,24 @@ class SimulatedInjector:
         world: The members, the network and the plan.
         time: Rejects a call from another thread, and a fault in a closed simulation.
         now_ns: The clock of the run.
-        labels: The labels of the clients, to which the simulation adds.
+        labels: The labels of the clients and the tasks, to which the simulation adds.
+        tasks: The tasks by their labels, likewise.
     """
 
-    def __init__(self, world: World, time: VirtualTime, now_ns: Callable[[], int], labels: Collection[str]) -> None:
+    def __init__(
+        self,
+        world: World,
+        time: VirtualTime,
+        now_ns: Callable[[], int],
+        labels: Collection[str],
+        tasks: Mapping[Node, Task],
+    ) -> None:
         self._world = world
         self._time = time
         self._now_ns = now_ns
         self._labels = labels
         self._log = FaultLog()
-        self._process_faults = SimulatedProcessFaults(world, self._log, now_ns)
+        self._process_faults = SimulatedProcessFaults(world, self._log, now_ns, tasks)
         self._listed: dict[object, list[Fault]] = {}
         """For each listed fault that has not ended: what it has begun."""
         self.list_count = 0
@@ -76,7 +87,9 @@ class SimulatedInjector:
 
     def begin(self, method: str, *arguments: Any) -> Callable[[], Any]:
         (self._time.require_thread if method in AFTER_CLOSE else self._time.require_usable)()
-        return partial(getattr(self, method), *arguments)
+        call = partial(getattr(self, method), *arguments)
+        task = self._time.calling_task
+        return _stopping_afterwards(task, call) if task is not None and method == "do" else call
 
     def subscribers(self) -> list[Node]:
         return [*self._world.running_peers(), *self._labels]
@@ -199,11 +212,27 @@ class SimulatedInjector:
         )
 
 
+def _stopping_afterwards(task: Caller, call: Callable[[], Any]) -> Callable[[], Any]:
+    """Injects a task's fault now. The task may have hit itself, so the returned function waits for its next turn."""
+    outcome = Future[Any]()
+    try:
+        outcome.set_result(call())
+    except FaultFailed as rejection:
+        outcome.set_exception(rejection)
+
+    def answer() -> Any:
+        task.wait_until(None, 0)
+        return outcome.result()
+
+    return answer
+
+
 class SimulatedProcessFaults:
     """Kills, pauses and slows processes. The public methods are those of `ProcessFaults`."""
 
-    def __init__(self, world: World, log: FaultLog, now_ns: Callable[[], int]) -> None:
+    def __init__(self, world: World, log: FaultLog, now_ns: Callable[[], int], tasks: Mapping[Node, Task]) -> None:
         self._world = world
+        self._tasks = tasks
         self._timeline = world.timeline
         self._log = log
         self._now_ns = now_ns
@@ -217,14 +246,14 @@ class SimulatedProcessFaults:
         return self._lasting.find("pause", name) is not None
 
     def kill(self, node: Node, only: str | None, stay_down: bool) -> None:
+        names = self._names_to_hit(node, only)
         check_kill(node, only, stay_down)
-        names = process_names(node, only)
         fault = self._begin("kill", node, names, {"only": only, "stay_down": stay_down})
         if stay_down:
-            self._lasting.keep_down(member_number(node), fault, fault.began_ns)
+            self._lasting.keep_down(member_of_node(node), fault, fault.began_ns)
         else:
             fault.ended_ns = fault.began_ns
-        self._member(node).kill(_kind(names[0]) if len(names) == 1 else None)
+        self._host(node).kill(_kind(names[0]) if len(names) == 1 else None)
         self._lasting.note_killed(names, fault.began_ns)
         self._stopped.difference_update(names)
         delay_us = draw_us(self._world.rng, self._world.durations.restart_ms)
@@ -233,13 +262,13 @@ class SimulatedProcessFaults:
             self._timeline.after(delay_us, None, self._start_if_free, name)
 
     def restart(self, node: Node) -> None:
-        self._lasting.end_downtime(member_number(node), self._now_ns())
-        for name in process_names(member_number(node), None):
+        self._lasting.end_downtime(member_of_node(node), self._now_ns())
+        for name in self._names(member_of_node(node), None):
             self._start_if_free(name)
 
     def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> None:
         """Begins a "pause", or a "slow", whose `arguments` are `stop_ms` and `run_ms`."""
-        names = process_names(node, only)
+        names = self._names_to_hit(node, only)
         self._lasting.reject_conflict(kind, names, self._now_ns())
         self._end(names)
         fault = self._begin(kind, node, names, lasting_params(kind, for_s, only, arguments))
@@ -250,10 +279,10 @@ class SimulatedProcessFaults:
             self._later(round(for_s * SECOND_US), active, self._end, [name])
 
     def end_fault(self, node: Node, kind: str) -> bool:
-        return self._end([name for name in process_names(node, None) if self._lasting.find(kind, name) is not None])
+        return self._end([name for name in self._names(node, None) if self._lasting.find(kind, name) is not None])
 
     def end_played(self, node: Node, fault: Fault) -> None:
-        if self._lasting.down.get(member_number(node)) is fault:
+        if self._lasting.down.get(member_of_node(node)) is fault:
             self.restart(node)
         self._end(self._lasting.processes_of(fault))
 
@@ -265,7 +294,7 @@ class SimulatedProcessFaults:
     def _begin(self, kind: str, node: Node, names: Sequence[Node], params: dict[str, Any]) -> Fault:
         fault = self._log.begin(kind, str(node), params | role_params([node]), self._now_ns())
         # As on Ray, the effect of a fault is unknown if its processes were gone already.
-        fault.took_effect = any(self._process(name) is not None for name in names) or None
+        fault.took_effect = any(map(self._is_running, names)) or None
         return fault
 
     def _end(self, names: Sequence[Node]) -> bool:
@@ -280,7 +309,7 @@ class SimulatedProcessFaults:
         """Stops the process. With `stop_ms`, it continues after that time, and is stopped again after `run_ms`."""
         name = active.process
         self._stopped.add(name)
-        self._member(name).pause(_kind(name))
+        self._host(name).pause(_kind(name))
         if stop_ms is not None:
             period_us = max(1000, round(1000 * (stop_ms + run_ms)))  # two zeros must not stop the clock
             self._later(round(1000 * stop_ms), active, self._continue, name)
@@ -288,7 +317,7 @@ class SimulatedProcessFaults:
 
     def _continue(self, name: Node) -> None:
         self._stopped.discard(name)
-        self._member(name).resume(_kind(name))
+        self._host(name).resume(_kind(name))
         self._start_if_free(name)
 
     def _later(self, delay_us: int, active: ActiveFault[Node], act: Callable[..., object], *arguments: Any) -> None:
@@ -302,17 +331,29 @@ class SimulatedProcessFaults:
 
     def _start_if_free(self, name: Node) -> None:
         is_due = name in self._restart_us and self._restart_us[name] <= self._timeline.now_us
-        if is_due and name not in self._stopped and member_number(name) not in self._lasting.down:
+        if is_due and name not in self._stopped and member_of_node(name) not in self._lasting.down:
             del self._restart_us[name]
-            member = self._member(name)
-            (member.start_peer if _kind(name) == "peer" else member.start_server)()
+            if isinstance(host := self._host(name), Task):
+                host.restart()
+            else:
+                (host.start_peer if _kind(name) == "peer" else host.start_server)()
 
-    def _member(self, node: Node) -> SimulatedMember:
-        return self._world.members[MemberId(member_number(node))]
+    def _names(self, node: Node, only: str | None) -> list[Node]:
+        return process_names(node, only, has_tasks=node in self._tasks)
 
-    def _process(self, name: Node) -> SimulatedProcess | None:
-        member = self._member(name)
-        return member.peer if _kind(name) == "peer" else member.application
+    def _names_to_hit(self, node: Node, only: str | None) -> list[Node]:
+        if node in self._tasks and self._tasks[node].has_ended:
+            raise FaultFailed(f"the task {node!r} has ended, so nothing was injected: hit it earlier")
+        return self._names(node, only)
+
+    def _host(self, node: Node) -> SimulatedMember | Task:
+        """Returns the member or the task to which a process belongs."""
+        return self._tasks.get(node) or self._world.members[MemberId(member_number(node))]
+
+    def _is_running(self, name: Node) -> bool:
+        if isinstance(host := self._host(name), Task):
+            return host.process.is_alive
+        return (host.peer if _kind(name) == "peer" else host.application) is not None
 
 
 def _kind(name: Node) -> ProcessKind:

@@ -8,7 +8,7 @@ import itertools
 import traceback
 import weakref
 from collections.abc import Coroutine
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict
 from functools import partial
 from random import Random
@@ -27,19 +27,23 @@ from raft_actors.cluster.options import check_members
 from raft_actors.config import RECORD_BYTES_MAX, RaftConfig
 from raft_actors.errors import ConfigError, StartTimeout, UnsupportedEnvironment, WrongArgumentType
 from raft_actors.faults.control import Faults
+from raft_actors.faults.model.rules import Node, check_node, member_of_node
 from raft_actors.kv import cpython
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits
+from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network.names import SIMULATED, not_simulated
 from raft_actors.protocol.client_messages import ANSWER, Consistency, Done
-from raft_actors.simulation.client_runtime import SimulatedRuntime, SimulatedServers
+from raft_actors.simulation.client_runtime import SimulatedRuntime, SimulatedServers, TaskServers
 from raft_actors.simulation.durations import Durations
 from raft_actors.simulation.elections import WHOLE_MS, check_timeout_range, with_elections
 from raft_actors.simulation.event_loop import SimulatedLoop
 from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.recording import SimulationRecorder
+from raft_actors.simulation.tasks.process import TaskProcess
+from raft_actors.simulation.tasks.task import Task, plain_function
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
 from raft_actors.simulation.world import World
@@ -54,6 +58,8 @@ TIME_LIMIT_S: Final = 3600.0
 START_S: Final = 60.0
 """Virtual seconds that the first write may take."""
 START_LABEL: Final = "client-0"
+FIRST_TASK_PID: Final = 100_001
+"""The clients of `connect` count from 1. A task's restart must not change their numbers, which are in their labels."""
 CANCEL_S: Final = 30.0
 """Virtual seconds that `close` gives the cancelled coroutines, which may have to release locks during an outage."""
 COMPARE_S: Final = 15.0
@@ -206,8 +212,8 @@ class Simulation(Generic[C]):
     """A group in virtual time, from `raft_actors.simulate`. Only the thread that created it may use it.
 
     Virtual time passes while that thread waits: in `sleep`, in `gather`, in a blocking call of a client, or for a
-    client's future. The spawned coroutines run meanwhile. `time.sleep` passes no virtual time, and `time.monotonic`
-    does not show it: use `sleep` and `now_s`, or in a coroutine `asyncio.sleep` and `asyncio.timeout`.
+    client's future. The tasks and the spawned coroutines run meanwhile. Outside a task, `time.sleep` passes no virtual
+    time, and `time.monotonic` does not show it: use `sleep` and `now_s`, or in a coroutine `asyncio.sleep`.
 
     The seed does not decide when Python collects garbage. So end each claim and watch, best with a `with` block: one
     that is left in a reference cycle may end at another time in each run.
@@ -234,7 +240,10 @@ class Simulation(Generic[C]):
         self._runtime = self._new_runtime(0)
         """The runtime of the experiment itself, which is no client."""
         self._recorder = recorder
-        self._injector = SimulatedInjector(world, self._time, recorder.now_ns, recorder.clients)
+        self._tasks: dict[Node, Task] = {}
+        self._task_runtimes: dict[TaskProcess, SimulatedRuntime] = {}
+        self._time.describe_tasks = self._describe_tasks
+        self._injector = SimulatedInjector(world, self._time, recorder.now_ns, recorder.clients, self._tasks)
         self._faults = Faults(SIMULATED, self._injector, self._runtime)
         self._clients: list[Client | Group] = []
         self._spawned = weakref.WeakSet[asyncio.Task[Any]]()
@@ -297,7 +306,7 @@ class Simulation(Generic[C]):
 
         Args:
             label: The name that identifies the client in the run and in faults. By default, the clients are
-                "client-1", "client-2" and so on.
+                "client-1", "client-2" and so on. In a task, a client always has the task's label.
             timeout_s: The default timeout of each call in seconds of virtual time, or None for no limit.
             consistency: The default consistency of reads; see `kv.connect`.
             allow_pickle: Whether the store's values may be pickled and unpickled.
@@ -306,23 +315,65 @@ class Simulation(Generic[C]):
             UnsupportedEnvironment: The simulation is closed, or belongs to another thread.
         """
         self._time.require_usable()
+        options: dict[str, Any] = {"timeout_s": timeout_s, "consistency": consistency, "allow_pickle": allow_pickle}
+        if (process := self._time.calling_task) is not None:
+            return cast("C", process.connect(self._client_class, **options))
         process_id = len(self._clients) + 1
         label = f"client-{process_id}" if label is None else label
-        runtime = self._new_runtime(process_id)
-        options: dict[str, Any] = {
-            "timeout_s": timeout_s,
-            "consistency": consistency,
-            "label": label,
-            "record": self._recorder,
-            "make_client": partial(GroupClient, SIMULATED, SimulatedServers(self._world, label), runtime=runtime),
-            "runtime": runtime,
-        }
-        if self._limits is None:
-            self._clients.append(Group(SIMULATED, **options))
-        else:
-            self._clients.append(Client(SIMULATED, allow_pickle=allow_pickle, limits=self._limits, **options))
+        servers = SimulatedServers(self._world, label)
+        self._clients.append(self._new_client(label, self._new_runtime(process_id), servers, **options))
         self._recorder.clients[label] = None
         return cast("C", self._clients[-1])
+
+    @checked()
+    def task(self, function: Any, /, *arguments: Any, label: str | None = None) -> asyncio.Task[Any]:
+        """Starts a function as a simulated process, which runs whenever virtual time passes. Returns at once.
+
+        In a task, `kv.connect` and `kv.start` return a client of the simulated store, whatever the name, and
+        `kv.shutdown` does nothing. The same goes for your own state machine. `time.sleep`, `time.time`,
+        `time.monotonic` and `asyncio.run` are virtual, if you call them through their modules. Only one task runs at
+        a time, until it waits in one of these or for the store.
+
+        `faults.kill` and `faults.pause` take the label, until the function has ended. A killed task stops at once,
+        and starts again from the top when a killed member would. Its `finally` blocks run only at the end of the
+        simulation, and reach no member. Globals and arguments survive a kill, so they can stand for the outside world.
+
+        Example:
+            def worker():
+                kv.connect("jobs").counter("starts").add()
+                time.sleep(5)
+
+            with raft_actors.simulate() as sim:
+                work = sim.task(worker, label="ann")
+                sim.sleep(1)
+                sim.faults.kill("ann")
+                sim.gather(work)
+                assert sim.connect().get("starts") == 2
+
+        Args:
+            function: A blocking function, an async function, or one with `@ray.remote`, whose options are ignored.
+            *arguments: Its arguments. Of a simulated client, or a handle such as a queue, the task gets its own copy.
+            label: The name that identifies the task and its clients in the run and in faults. By default, the tasks
+                are "task-1", "task-2" and so on.
+
+        Returns:
+            The function's result, to await in a spawned coroutine or to pass to `gather`. An exception is raised like
+            a spawned coroutine's. Cancelling it kills the task permanently, as `close` does.
+
+        Raises:
+            TypeError: `function` is not a function.
+            ConfigError: Another task has the label, or it names a member. Or an argument is a real store's client.
+            UnsupportedEnvironment: The call came from a task or another thread, or the simulation is closed.
+        """
+        self._require_outside_tasks("task", "start every task outside the tasks")
+        self._time.require_usable()
+        label = f"task-{len(self._tasks) + 1}" if label is None else plain(label)
+        self._check_task_label(label)
+        task = self._tasks[label] = Task(self._time, label, plain_function(function), arguments, self._connect_in_task)
+        self._recorder.clients[label] = None
+        result = self.spawn(task.result())
+        result.add_done_callback(lambda _: task.cancel())
+        return result
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a coroutine, which runs whenever virtual time passes. Returns its task at once.
@@ -343,6 +394,7 @@ class Simulation(Generic[C]):
                 f"{coroutine!r:.80} is not a coroutine: call an async def function, as in sim.spawn(work(store.aio))"
             )
         try:
+            self._require_outside_tasks("spawn", "use asyncio.run or asyncio.create_task instead")
             self._time.require_usable()
         except BaseException:
             coroutine.close()  # or Python would warn that it was never awaited
@@ -352,13 +404,13 @@ class Simulation(Generic[C]):
         return task
 
     def gather(self, *work: Coroutine[Any, Any, T] | asyncio.Task[T]) -> list[T]:
-        """Runs coroutines side by side until all have ended, and returns their results in the same order.
+        """Runs coroutines and tasks side by side until all have ended, and returns their results in the same order.
 
         Args:
-            *work: Coroutines, or tasks from `spawn`.
+            *work: Coroutines, or what `task` and `spawn` return.
 
         Raises:
-            Exception: The first exception of any spawned coroutine. The other coroutines are not cancelled.
+            Exception: The first exception of any task or spawned coroutine. The others are not cancelled.
             TimeLimitReached: The clock has reached `time_limit_s`.
             UnsupportedEnvironment: The call came from a coroutine, which must use `asyncio.gather`.
         """
@@ -377,13 +429,13 @@ class Simulation(Generic[C]):
 
     @checked(seconds=DURATION)
     def sleep(self, seconds: float) -> None:
-        """Lets virtual time pass. The members, the clients and the spawned coroutines run meanwhile.
+        """Lets virtual time pass. The members, the clients, the tasks and the spawned coroutines run meanwhile.
 
         Args:
             seconds: How long, at least 0.
 
         Raises:
-            Exception: The first exception of any spawned coroutine, which ends the sleep early.
+            Exception: The first exception of any task or spawned coroutine, which ends the sleep early.
             TimeLimitReached: The clock has reached `time_limit_s`.
             UnsupportedEnvironment: The call came from a coroutine, which must use `asyncio.sleep`.
         """
@@ -409,7 +461,7 @@ class Simulation(Generic[C]):
         return unchecked_due_at(time_s)
 
     def close(self) -> None:
-        """Ends the simulation: cancels the coroutines that still run, closes the clients, and completes the run. A
+        """Ends the simulation: kills the tasks, cancels the coroutines, closes the clients, and completes the run. A
         second call does nothing.
 
         Members that run your own class then catch up without faults, and compare their results. So a member that has
@@ -444,9 +496,54 @@ class Simulation(Generic[C]):
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _new_runtime(self, process_id: int) -> SimulatedRuntime:
+    def _new_runtime(self, process_id: int, process: TaskProcess | None = None) -> SimulatedRuntime:
         """Each process has its own random numbers, so that a further client does not change what the others draw."""
-        return SimulatedRuntime(self._time, Random(f"{self._seed}/process {process_id}"), process_id)
+        return SimulatedRuntime(process or self._time, Random(f"{self._seed}/process {process_id}"), process_id)
+
+    @property
+    def _client_class(self) -> type[Client | Group]:
+        return Group if self._limits is None else Client
+
+    def _new_client(
+        self,
+        label: str,
+        runtime: SimulatedRuntime,
+        servers: SimulatedServers,
+        allow_pickle: bool = True,
+        **options: Any,
+    ) -> Client | Group:
+        make_client = partial(GroupClient, SIMULATED, servers, runtime=runtime)
+        options |= {"label": label, "record": self._recorder, "make_client": make_client, "runtime": runtime}
+        if self._limits is None:
+            return Group(SIMULATED, **options)
+        return Client(SIMULATED, allow_pickle=allow_pickle, limits=self._limits, **options)
+
+    def _connect_in_task(self, process: TaskProcess, kind: type, **options: Any) -> Client | Group:
+        """The clients of one process share a runtime, and with it their batches and their session, as on Ray."""
+        if kind is not self._client_class:
+            runs, call = ("your own class", "raft_actors") if self._limits is None else ("the key-value store", "kv")
+            raise ConfigError(f"the simulation runs {runs}, so it has no {kind.__name__}: call {call}.connect")
+        if (runtime := self._task_runtimes.get(process)) is None:
+            process_id = FIRST_TASK_PID + len(self._task_runtimes)
+            runtime = self._task_runtimes[process] = self._new_runtime(process_id, process)
+        return self._new_client(process.label, runtime, TaskServers(self._world, process), **options)
+
+    def _check_task_label(self, label: str) -> None:
+        encode_name(label)
+        if label in self._tasks:
+            raise ConfigError(f"the simulation has a task with the label {label!r} already: choose another label")
+        with suppress(ValueError):
+            check_node(label)
+            if member_of_node(label) == label:
+                return
+        raise ConfigError(f"a fault would take the label {label!r} for a member: choose another label")
+
+    def _describe_tasks(self) -> list[str]:
+        return [
+            f"the task {label!r} {f'waits {task.process.describe_wait()}' if task.process.is_alive else 'is down'}"
+            for label, task in self._tasks.items()
+            if not task.has_ended
+        ]
 
     def _commit_first_write(self) -> None:
         """Asks one member after another until one has committed an empty write, like a real start."""
@@ -464,8 +561,13 @@ class Simulation(Generic[C]):
                 )
             self._runtime.sleep(POLL_S)
 
-    def _require_outside_coroutines(self, method: str, instead: str, *unused: object) -> None:
+    def _require_outside_tasks(self, method: str, advice: str) -> None:
         self._time.require_thread()
+        if self._time.calling_task is not None:
+            raise UnsupportedEnvironment(f"sim.{method} was called in a task, which is a process of its own: {advice}")
+
+    def _require_outside_coroutines(self, method: str, instead: str, *unused: object) -> None:
+        self._require_outside_tasks(method, "call it outside the tasks, and wait in a task with time.sleep or asyncio")
         if self._time.is_waiting:
             for coroutine in filter(inspect.iscoroutine, unused):
                 coroutine.close()
@@ -492,7 +594,11 @@ class Simulation(Generic[C]):
             return []
         self._require_outside_coroutines("close", "the end of the with block")
         self._time.begin_closing()
+        processes = [process for task in self._tasks.values() for process in task.processes]
         try:
+            for each in self._tasks.values():
+                each.cancel()
+                each.process.kill()
             for task in list(loop.tasks):
                 task.cancel()
             if not self._time.wait_until(lambda: not loop.tasks, CANCEL_S):  # as after Ctrl-C
@@ -500,6 +606,8 @@ class Simulation(Generic[C]):
             for client in self._clients:
                 client.close()
         finally:
+            for task_process in processes:
+                task_process.end()
             loop.close()
             unwritten = self._recorder.close(self._injector.faults())
             self._ended_us = self._time.timeline.now_us
@@ -507,7 +615,8 @@ class Simulation(Generic[C]):
         if self._world.has_user_class:
             self._time.timeline.after(0, None, self._injector.close)
             in_restore = self._time.play_after_close(partial(has_compared_states, self._world), COMPARE_S)
-        errors = [*loop.take_errors(), in_restore, member_failure(self._world), unwritten]
+        in_tasks = [error for process in processes for error in process.errors]
+        errors = [*loop.take_errors(), *in_tasks, in_restore, member_failure(self._world), unwritten]
         return [error for error in errors if error is not None]
 
 

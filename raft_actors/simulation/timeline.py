@@ -8,13 +8,23 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 Act: TypeAlias = Callable[..., object]
 
 SECOND_US: Final = 1_000_000
 BEGAN_US: Final = 1_800_000_000 * SECOND_US
 """What the wall clock shows when a timeline begins, in microseconds since 1970."""
+
+
+class Scheduler(Protocol):
+    """The timeline, as one process of the user's sees it."""
+
+    @property
+    def now_us(self) -> int: ...
+
+    def after(self, delay_us: int, act: Act, *arguments: Any) -> None:
+        """Schedules `act(*arguments)` as an event of this process."""
 
 
 class SimulatedProcess:

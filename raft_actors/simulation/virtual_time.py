@@ -1,7 +1,7 @@
 """How callers wait in a simulation: a wait runs the timeline's events until it is over.
 
-Everything happens in the thread that created the simulation. A blocking `put` runs the client's sender, the network,
-the members and the coroutines, until its answer is there.
+The events run in the thread that created the simulation. A blocking `put` runs the client's sender, the network, the
+members and the coroutines, until its answer is there. Only a task has a thread of its own (tasks/process.py).
 
 An event may itself wait, as a future's callback does that calls the store. The inner wait then runs the timeline, and
 the outer one continues after it. So a coroutine that blocks holds up its event loop and nothing else, as in real time.
@@ -15,25 +15,49 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 from raft_actors.errors import TimeLimitReached, UnsupportedEnvironment
 from raft_actors.kv import cpython
 from raft_actors.simulation.event_loop import SimulatedLoop, to_us
-from raft_actors.simulation.timeline import EventTimeline
+from raft_actors.simulation.timeline import Act, EventTimeline, Scheduler
+
+if TYPE_CHECKING:
+    from raft_actors.simulation.tasks.process import TaskProcess
 
 NAMED_WAITS_MAX: Final = 10
 """The most coroutines whose lines `TimeLimitReached` names."""
 
 
+class Caller(Scheduler, Protocol):
+    """Where a simulated client runs: in the program that created the simulation, or in a process of a task."""
+
+    loop: SimulatedLoop
+
+    def require_thread(self) -> None:
+        """Raises `UnsupportedEnvironment` in a thread that is none of the simulation's."""
+
+    def require_caller(self) -> None:
+        """Also raises it in the thread of another caller."""
+
+    def wait_until(self, done: Callable[[], object] | None, timeout_s: float | None) -> bool:
+        """Lets time pass until `done()` or the timeout, and returns whether it is done."""
+
+
 class VirtualTime:
-    """The clock, the event loop and the waits that all callers of one simulation share."""
+    """The clock of one simulation, and the `Caller` of the program that created it."""
 
     def __init__(self, timeline: EventTimeline, limit_s: float) -> None:
         self.timeline = timeline
-        self.loop = SimulatedLoop(timeline, self.require_thread)  # type: ignore[abstract]  # it has no sockets
+        self.loop = SimulatedLoop(self, self.require_thread)  # type: ignore[abstract]  # it has no sockets
         self._limit_s = limit_s
         self._thread_id = threading.get_ident()
+        self.task_threads: dict[int, TaskProcess] = {}
+        """The tasks' processes, by the ids of their threads."""
+        self.describe_tasks: Callable[[], list[str]] = list
+        """Returns a sentence for each task that has not ended."""
+        self.misuse: Exception | None = None
+        """The first error for a call that came from the wrong thread or process, which may have swallowed it."""
         self._depth = 0
         """How many waits are under way, one inside the other."""
         self._interruption: str | None = None
@@ -45,13 +69,43 @@ class VirtualTime:
         """Whether the calling code runs inside a wait, as coroutines and callbacks do."""
         return self._depth > 0
 
+    @property
+    def now_us(self) -> int:
+        return self.timeline.now_us
+
+    @property
+    def calling_task(self) -> TaskProcess | None:
+        return self.task_threads.get(threading.get_ident())
+
+    def after(self, delay_us: int, act: Act, *arguments: Any) -> None:
+        self.timeline.after(delay_us, None, act, *arguments)
+
     def require_thread(self) -> None:
-        if threading.get_ident() != self._thread_id:
-            raise UnsupportedEnvironment(
+        if (thread_id := threading.get_ident()) != self._thread_id and thread_id not in self.task_threads:
+            self._reject(
                 "a simulation runs only in the thread that created it, and this call came from another thread, so "
-                "nothing happened: run concurrent callers as coroutines with sim.spawn, or use threads with a real "
+                "nothing happened: run concurrent callers with sim.task or sim.spawn, or use threads with a real "
                 "store on Ray (kv.start)"
             )
+
+    def require_caller(self) -> None:
+        if threading.get_ident() != self._thread_id:
+            self.require_thread()
+            self.reject_other_process("the program outside the tasks")
+
+    def reject_other_process(self, owner: str) -> NoReturn:
+        self._reject(
+            f"this client belongs to {owner}, and another process has used it, so nothing happened: let each task call "
+            "kv.connect, or pass it the client as an argument of sim.task, and keep no client in a global or a cache"
+        )
+
+    def _reject(self, message: str) -> NoReturn:
+        rejection = UnsupportedEnvironment(message)
+        self.note_misuse(rejection)
+        raise rejection
+
+    def note_misuse(self, rejection: Exception) -> None:
+        self.misuse = self.misuse or rejection
 
     def require_usable(self) -> None:
         """Raises `UnsupportedEnvironment` in another thread, after `close`, and after an interruption."""
@@ -71,12 +125,12 @@ class VirtualTime:
 
         Raises `TimeLimitReached`, and what `require_usable` raises.
         """
+        self.require_caller()
         self.require_usable()
         if done is not None and done():
             return True
-        now_us = self.timeline.now_us
-        wanted_us = _after(now_us, math.inf if timeout_s is None else timeout_s)
-        until_us = wanted_us if self._is_closing else min(wanted_us, _after(0, self._limit_s))
+        wanted_us = self.now_us + duration_us(math.inf if timeout_s is None else timeout_s)
+        until_us = wanted_us if self._is_closing else min(wanted_us, duration_us(self._limit_s))
         if self._play(until_us, done):
             return True
         if until_us < wanted_us or timeout_s is None:
@@ -85,7 +139,9 @@ class VirtualTime:
                 "traceback shows the wait, which may never end, as for a lock that is never released; if the "
                 "experiment needs more time, pass a larger time_limit_s to raft_actors.simulate"
             )
-            for wait in self.loop.describe_waits()[:NAMED_WAITS_MAX]:  # no traceback shows these
+            places = self.loop.waiting_places()[:NAMED_WAITS_MAX]
+            coroutines = [f"{place.function} waits at {place.file}:{place.line}" for place in places]
+            for wait in self.describe_tasks() + coroutines:  # no traceback shows these
                 reached.add_note(wait)
             raise reached
         return False
@@ -97,7 +153,7 @@ class VirtualTime:
     def play_after_close(self, done: Callable[[], object], timeout_s: float) -> Exception | None:
         """Lets time pass for the members alone. Returns an event's exception, which must not hide an earlier one."""
         try:
-            self._play(_after(self.timeline.now_us, timeout_s), done)
+            self._play(self.now_us + duration_us(timeout_s), done)
         except Exception as failure:
             return failure
         return None
@@ -152,6 +208,6 @@ def _ctrl_c_ends_the_wait(timeline: EventTimeline) -> Iterator[None]:
     raise_if_interrupted()
 
 
-def _after(now_us: int, seconds: float) -> int:
-    """Returns the time after a wait. Any wait takes at least 1 µs, and an endless one takes a thousand years."""
-    return now_us + (max(1, to_us(min(seconds, 1000 * 365 * 86_400))) if seconds > 0 else 0)
+def duration_us(seconds: float) -> int:
+    """Returns the length of a wait. Any wait takes at least 1 µs, and an endless one takes a thousand years."""
+    return max(1, to_us(min(seconds, 1000 * 365 * 86_400))) if seconds > 0 else 0

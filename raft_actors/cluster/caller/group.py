@@ -21,6 +21,7 @@ from raft_actors.checks import TIME_LIMIT, callback, checked, unchecked
 from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
 from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.operation_rows import Records
+from raft_actors.client.redirection import reject_real_store, this_thread
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import Requester, SharedClient, share_client
@@ -168,6 +169,11 @@ def start(
         group.submit(b"5")
     """
     check_group(name)
+    if this_thread.task is not None:
+        simulated = connect(name)
+        simulated.began = "running"
+        return simulated
+    reject_real_store("raft_actors.start")
     if is_ray_client():
         return start_as_task(start, state_machine, storage, **locals())
     if not isinstance(state_machine, type):  # a function would get neither a version nor the shutdown's snapshot
@@ -229,6 +235,9 @@ def connect(
         HeadUnreachable: Ray's head does not answer in time.
     """
     check_group(name)
+    if this_thread.task is not None:
+        return this_thread.task.connect(Group, timeout_s=timeout_s, consistency=consistency)
+    reject_real_store("raft_actors.connect")
     if is_ray_client():
         return run_as_task(
             lambda *_: connect(
@@ -273,6 +282,8 @@ class Group(Closing):
         make_client: Callable[[], GroupClient] | None = None,
         runtime: ClientRuntime = REAL,
     ) -> None:
+        if not runtime.is_simulated:
+            reject_real_store("raft_actors.Group")
         self.name = name if runtime.is_simulated else check_group(name)
         self.began: Began | None = None
         """What `start` did: "created" a new group, "resumed" from local data, "restored" from the archive, "recovered"
@@ -421,7 +432,11 @@ class Group(Closing):
                 runs, because its memory may be the last copy. `flush=False` stops it regardless.
             ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         """
+        if self._runtime.is_simulated and this_thread.task is not None:  # like `kv.shutdown` in a task
+            self.close()
+            return
         self._runtime.require_ray("the keeper, which shuts a store down")
+        reject_real_store("Group.shutdown")
         self.close()
         stop = partial(stop_group, self.name, delete_data=delete_data, flush=flush, flush_timeout_s=flush_timeout_s)
         if is_ray_client():

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.errors import PeerFailed
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
+from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.simulation import Simulation, simulate
 
 Scenario: TypeAlias = Callable[[Simulation[Any]], object]
@@ -20,15 +19,6 @@ SPARE_S: Final = 120
 """Virtual seconds that a run may take beyond the first run and its own faults."""
 ALSO_FAILURES: Final = ("Failed", "CancelledError")
 """The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
-_NOT_THE_USERS: Final = frozenset({"raft_actors", *sys.stdlib_module_names})
-
-
-class Place(NamedTuple):
-    """A line of the user's code."""
-
-    file: str
-    line: int
-    function: str
 
 
 class Symptom(NamedTuple):
@@ -101,11 +91,4 @@ def _deepest_place(error: BaseException) -> Place | None:
     frames = list(traceback.walk_tb(error.__traceback__))
     if type(error).__module__.startswith("raft_actors") and error.__cause__ is not None:
         frames += traceback.walk_tb(error.__cause__.__traceback__)
-    return next(_users_places(frames[::-1]), None)
-
-
-def _users_places(frames: Sequence[tuple[FrameType, int]]) -> Iterator[Place]:
-    for frame, line in frames:
-        package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
-        if package not in _NOT_THE_USERS and "site-packages" not in file and "dist-packages" not in file:
-            yield Place(file, line, frame.f_code.co_name)
+    return deepest_place(frames[::-1])

@@ -1,0 +1,57 @@
+"""Keeps code that runs in a simulation away from real stores. Outside `sim.task` and `explore`, it does nothing.
+
+A worker finds its store by name, as in `kv.connect("jobs")`. In a simulated task, every name means the simulated store.
+While `explore` runs a scenario, a name means no store anywhere else: a run that used a real store, or a test's store in
+memory, would pass without having met a fault, and might change real data.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, Protocol, TypeVar
+
+from raft_actors.errors import ConfigError
+
+C = TypeVar("C")
+
+
+class SimulatedTask(Protocol):
+    """What `connect` and `start` need of the task that calls them."""
+
+    def connect(self, kind: type[C], **options: Any) -> C:
+        """Returns a new client of the simulated store. `options` are those of `Simulation.connect`."""
+
+
+class _ThisThread(threading.local):
+    task: SimulatedTask | None = None
+
+
+this_thread: Final = _ThisThread()
+_listeners: Final[list[Callable[[ConfigError], object]]] = []
+"""One for each block of `without_real_stores`."""
+
+
+def reject_real_store(call: str) -> None:
+    """Raises `ConfigError` in a simulated task, and in every thread during `without_real_stores`."""
+    if this_thread.task is not None:
+        advice = "in a task, only connect, start and shutdown mean the simulated store"
+    elif _listeners:
+        advice = "while explore runs, use sim.connect, or run the code that makes this call with sim.task"
+    else:
+        return
+    rejection = ConfigError(f"{call} would reach a store that is not simulated, so nothing happened: {advice}")
+    for listener in _listeners:
+        listener(rejection)
+    raise rejection
+
+
+@contextmanager
+def without_real_stores(on_rejection: Callable[[ConfigError], object]) -> Iterator[None]:
+    """`on_rejection` gets each error of `reject_real_store`, because the caller may swallow it."""
+    _listeners.append(on_rejection)
+    try:
+        yield
+    finally:
+        _listeners.remove(on_rejection)

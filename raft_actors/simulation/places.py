@@ -1,0 +1,34 @@
+"""Finds the user's own line in a stack, for messages and for comparing failures."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from types import FrameType
+from typing import Final, NamedTuple
+
+_NOT_THE_USERS: Final = frozenset({"raft_actors", *sys.stdlib_module_names})
+
+
+class Place(NamedTuple):
+    """A line of code."""
+
+    file: str
+    line: int
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}, in {self.function}"
+
+
+def deepest_place(frames: Iterable[tuple[FrameType, int]]) -> Place | None:
+    """Returns the first line that is neither ours nor Python's. `frames` begins with the deepest call.
+
+    A line of an installed package is the answer only if there is no other, since the user's code may be installed too.
+    """
+    places = [
+        Place(frame.f_code.co_filename, line, frame.f_code.co_name)
+        for frame, line in frames
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NOT_THE_USERS
+    ]
+    return min(places, key=lambda place: "site-packages" in place.file or "dist-packages" in place.file, default=None)

@@ -1,0 +1,297 @@
+"""One process of a task, from its start until it is killed or the simulation ends.
+
+A blocking function needs a stack of its own, so the process has a thread. That thread never runs beside another: when
+an event of the process is due, the simulation's thread gives it a *turn*, and waits until the process has no event
+left. So only the timeline decides the order.
+
+The process's clients, callbacks and coroutines are all events, and its thread handles them while its function waits. A
+pause or a kill therefore only withholds the turns. A killed thread stays where it is until the simulation ends, because
+unwinding it would run `finally` blocks, which a real kill does not.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar
+
+from raft_actors.client.redirection import this_thread
+from raft_actors.client.shared_client import Requester
+from raft_actors.clock import Wakeup
+from raft_actors.cluster.caller.group import AsyncGroup, Group
+from raft_actors.kv import cpython
+from raft_actors.kv.client import Client
+from raft_actors.simulation.event_loop import BUSY_ITERATION_US, SimulatedLoop
+from raft_actors.simulation.places import deepest_place
+from raft_actors.simulation.tasks import replacements
+from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
+from raft_actors.simulation.virtual_time import VirtualTime, duration_us
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+TURN_S: Final = 10.0
+"""Real seconds after which a turn gets a warning."""
+INTERRUPTED_TURN_S: Final = 1.0
+"""Real seconds that Ctrl-C waits for the end of a turn."""
+UNWINDS_MAX: Final = 100
+"""How often a function may catch `ProcessEnded`, as a bare `except` in a loop does. Then its thread is left waiting."""
+_NEVER: Final = threading.Event()
+
+
+def requester_of(client: Client | Group | AsyncGroup) -> Requester:
+    return client._calls if isinstance(client, Client) else client._requester
+
+
+class ProcessEnded(BaseException):
+    """Unwinds a task's stack at the end of the simulation."""
+
+
+class _Phase(Enum):
+    ALIVE = "it gets turns, unless it is paused"
+    KILLED = "it gets no turn before the simulation ends"
+    UNWINDING = "each of its waits and calls raises `ProcessEnded`"
+    CLOSING = "it closes its clients, which takes no virtual time"
+
+
+class TaskProcess:
+    """A `Caller` with a thread of its own. It starts at the present virtual time.
+
+    Args:
+        time: The simulation's.
+        label: The task's.
+        main: Runs the user's function, in this process's thread.
+        connect: Returns a client for this process. It gets the process, the client's class and its options.
+    """
+
+    def __init__(
+        self, time: VirtualTime, label: str, main: Callable[[TaskProcess], object], connect: Callable[..., Any]
+    ) -> None:
+        self._time = time
+        self.label = label
+        self._connect = connect
+        self._clients: list[Any] = []
+        self.loop = SimulatedLoop(self, time.require_thread)  # type: ignore[abstract]  # it has no sockets
+        self.errors: list[BaseException] = []
+        """What was raised in the background, and no code has seen. Complete after `kill`."""
+        self._phase = _Phase.ALIVE
+        self._is_paused = False
+        self._events: deque[Callable[[], object]] = deque()
+        """The events that are due."""
+        self._has_turn = False
+        self._turn_began, self._turn_ended = Wakeup(), Wakeup()
+        self._unwind_count = 0
+        self._thread = threading.Thread(target=self._run_thread, name=f"raft-task-{label}", daemon=True)
+        self._thread.start()
+        self.after(0, main, self)
+
+    @property
+    def is_alive(self) -> bool:
+        return self._phase is _Phase.ALIVE
+
+    def describe_wait(self) -> str:
+        """Says at which line the function is. Between two turns, a coroutine's line says more than `asyncio.run`."""
+        own = [deepest_place(cpython.stack_of(self._thread))]
+        places = own if self._has_turn else [*self.loop.waiting_places(), *own]
+        return next((f"at {place}" for place in places if place is not None), "in a call of the store")
+
+    # -- faults, and the end ------------------------------------------------------------------------------------------
+
+    def pause(self) -> None:
+        self._is_paused = True
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self._time.after(0, self._give_turn_if_due)
+
+    def kill(self) -> None:
+        if self.is_alive:
+            self._phase = _Phase.KILLED
+            self.errors += self.loop.take_errors()
+
+    def end(self) -> None:
+        """Unwinds the stack and closes the clients. Only now do the `finally` blocks of a killed function run."""
+        self.kill()
+        self._phase = _Phase.UNWINDING
+        replacements.uninstall(self)  # Ctrl-C may have come at any line
+        if self._has_turn:  # it has outlasted Ctrl-C, and unwinds by itself at its next wait
+            self._turn_began.wake()
+        else:
+            self._give_turn()
+
+    # -- `Caller` -----------------------------------------------------------------------------------------------------
+
+    @property
+    def now_us(self) -> int:
+        return self._time.now_us
+
+    def after(self, delay_us: int, act: Act, *arguments: Any) -> None:
+        event = partial(act, *arguments)
+        if not delay_us:
+            self._events.append(event)
+        if self.is_alive and (delay_us or not self._has_turn):
+            self._time.after(delay_us, self._give_turn_if_due, *([event] if delay_us else []))
+
+    def require_thread(self) -> None:
+        self._time.require_thread()
+
+    def require_caller(self) -> None:
+        self._time.require_thread()
+        if this_thread.task is not self:
+            self._time.reject_other_process(f"a process of the task {self.label!r}")
+        if self._phase is _Phase.UNWINDING:
+            self._unwind()
+
+    def wait_until(self, done: Callable[[], object] | None, timeout_s: float | None) -> bool:
+        self.require_caller()
+        if done is not None and done():
+            return True
+        timeouts: list[None] = []
+        if timeout_s is not None:
+            self.after(duration_us(timeout_s), timeouts.append, None)
+        # As in `VirtualTime`, the events see neither the caller's event loop nor its context variables.
+        return contextvars.Context().run(cpython.outside_loop, self._handle_events, done, timeouts)
+
+    # -- what the user's code calls (replacements.py, client/redirection.py) -------------------------------------------
+
+    def connect(self, kind: type[T], **options: Any) -> T:
+        self._require_alive()
+        client: T = self._connect(self, kind, **options)
+        self._clients.append(client)
+        return client
+
+    def time_sleep(self, seconds: float) -> None:
+        """Even `sleep(0)` takes time, or a loop that polls with it would stop the clock."""
+        if not seconds >= 0:
+            raise ValueError("sleep length must be non-negative")
+        self._require_alive()
+        self.wait_until(None, max(seconds, BUSY_ITERATION_US / SECOND_US))
+
+    def time_time(self) -> float:
+        return (BEGAN_US + self.now_us) / SECOND_US
+
+    def time_monotonic(self) -> float:
+        return self.now_us / SECOND_US
+
+    def asyncio_run(self, main: Coroutine[Any, Any, T], **ignored: Any) -> T:
+        """Like its namesake, it cancels the other coroutines at the end."""
+        if cpython.running_loop() is not None:
+            raise RuntimeError("asyncio.run() cannot be called from a running event loop")
+        task = self.loop.create_task(main)
+        self.wait_until(task.done, None)
+        for other in (others := list(self.loop.tasks)):
+            other.cancel()
+        self.wait_until(lambda: self.loop.tasks.keys().isdisjoint(others), None)
+        result: T = task.result()
+        return result
+
+    # -- in the simulation's thread -----------------------------------------------------------------------------------
+
+    def _give_turn_if_due(self, *events: Callable[[], object]) -> None:
+        self._events += events
+        if self._may_continue:
+            self._give_turn()
+
+    def _give_turn(self) -> None:
+        try:
+            replacements.install(self)
+            self._has_turn = True
+            self._turn_began.wake()
+            if not self._turn_ends_within(TURN_S):
+                log.warning(
+                    "the task %r has held the simulation up for %g real seconds, and is now %s: only one task runs at "
+                    "a time, so it must wait only for the store, in time.sleep or in asyncio. Call time.sleep through "
+                    "its module, not after `from time import sleep`, and poll in place of a shared threading.Event",
+                    *(self.label, TURN_S, self.describe_wait()),
+                )
+                if self.is_alive:  # it may be at a breakpoint. A `finally` block at the end is not worth waiting for.
+                    self._turn_ends_within(None)
+        except BaseException:  # Ctrl-C, which only this thread gets
+            self.kill()
+            self._turn_ends_within(INTERRUPTED_TURN_S)
+            raise
+        finally:
+            replacements.uninstall(self)
+
+    def _turn_ends_within(self, timeout_s: float | None) -> bool:
+        while self._has_turn and self._turn_ended.wait(timeout_s):
+            pass
+        return not self._has_turn
+
+    # -- in the process's thread --------------------------------------------------------------------------------------
+
+    @property
+    def _may_continue(self) -> bool:
+        return bool(self._events) and self.is_alive and not self._is_paused
+
+    def _run_thread(self) -> None:
+        """The process outlives its function, like a worker of Ray. So it still renews a lease that was left open."""
+        this_thread.task = self
+        self._time.task_threads[threading.get_ident()] = self
+        self._await_turn()
+        while not self._is_ending:
+            try:
+                self.wait_until(None, None)
+            except BaseException as error:
+                if self.is_alive:
+                    self.errors.append(error)
+        with suppress(BaseException):
+            cpython.outside_loop(self.loop.unwind)
+        self._close()
+
+    def _handle_events(self, done: Callable[[], object] | None, timeouts: list[None]) -> bool:
+        while not timeouts:
+            if self._phase is _Phase.UNWINDING:
+                self._unwind()
+            elif self._may_continue or (self._phase is _Phase.CLOSING and self._events):
+                self._events.popleft()()
+                if done is not None and done():
+                    return True
+            elif self._phase is _Phase.CLOSING:
+                break
+            else:
+                self._end_turn()
+                self._await_turn()
+        return False
+
+    def _end_turn(self) -> None:
+        self._has_turn = False
+        self._turn_ended.wake()
+
+    def _await_turn(self) -> None:
+        while not self._has_turn:
+            self._turn_began.wait(None)
+
+    @property
+    def _is_ending(self) -> bool:
+        return self._phase in (_Phase.UNWINDING, _Phase.CLOSING)
+
+    def _require_alive(self) -> None:
+        if self._is_ending:
+            self._unwind()
+
+    def _unwind(self) -> NoReturn:
+        self._unwind_count += 1
+        if self._unwind_count > UNWINDS_MAX + len(self.loop.tasks):
+            self._close()
+            _NEVER.wait()
+        raise ProcessEnded
+
+    def _close(self) -> None:
+        """An operation in flight gets its row, with the outcome "unknown". Nothing is released."""
+        self._phase = _Phase.CLOSING
+        try:
+            while self._clients:
+                requester_of(self._clients.pop()).close()
+        finally:
+            self.loop.take_errors()  # the unwinding has caused them
+            self.loop.close()
+            self._time.task_threads.pop(threading.get_ident(), None)
+            self._end_turn()

@@ -1,0 +1,53 @@
+"""Replaces a few of Python's functions while a task has its turn. In every other thread they behave as before."""
+
+from __future__ import annotations
+
+import asyncio
+import pkgutil
+import threading
+import time
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, Final
+
+from raft_actors.client.redirection import this_thread
+
+REPLACED: Final = ((time, "sleep"), (time, "time"), (time, "monotonic"), (asyncio, "run"))
+"""A `TaskProcess` has a method for each, such as `time_sleep`."""
+
+_lock: Final = threading.Lock()
+_users: Final[set[object]] = set()
+"""The processes that have their turn: one at most for each simulation."""
+
+
+class _Replacement:
+    """Like a built-in function, it is pickled by name, and gets no `self` if it is a class attribute."""
+
+    def __init__(self, module: ModuleType, name: str) -> None:
+        self.__module__, self.__name__ = module.__name__, name
+        self.original: Callable[..., Any] = getattr(module, name)
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        task = this_thread.task
+        function = self.original if task is None else getattr(task, f"{self.__module__}_{self.__name__}")
+        return function(*arguments, **options)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (f"{self.__module__}:{self.__name__}",)
+
+
+def install(user: object) -> None:
+    with _lock:
+        _users.add(user)
+        for module, name in REPLACED:
+            if not isinstance(getattr(module, name), _Replacement):
+                setattr(module, name, _Replacement(module, name))
+
+
+def uninstall(user: object) -> None:
+    """Does no harm without an `install`, or after half of one."""
+    with _lock:
+        _users.discard(user)
+        for module, name in () if _users else REPLACED:
+            if isinstance(function := getattr(module, name), _Replacement):
+                setattr(module, name, function.original)

@@ -1,0 +1,148 @@
+"""A user's function in a simulation: its arguments, its result, and a new process after each kill."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+
+from raft_actors.cluster.caller.group import AsyncGroup, Group
+from raft_actors.errors import ConfigError, WrongArgumentType
+from raft_actors.kv.client import AsyncClient, Client
+from raft_actors.kv.recipes.election import AsyncElection, Election
+from raft_actors.kv.recipes.handle import Handle
+from raft_actors.simulation.tasks.process import TaskProcess, requester_of
+from raft_actors.simulation.virtual_time import VirtualTime
+
+
+def plain_function(function: Any) -> Callable[..., Any]:
+    """Returns the function behind `@ray.remote`, or else the argument. Raises `WrongArgumentType`."""
+    plain, remote = function, getattr(function, "remote", function)
+    if getattr(remote, "__globals__", {}).get("__name__") in ("ray.remote_function", "ray.actor"):
+        plain = getattr(remote, "__wrapped__", None) if inspect.isfunction(remote) else None
+    if inspect.iscoroutine(function):
+        function.close()  # or Python would warn that it was never awaited
+    if not callable(plain):
+        raise WrongArgumentType(
+            f"{function!r:.80} is not a function: pass the function itself, without .options, as in sim.task(work, 7). "
+            "For an actor, write a function that creates and calls its plain class"
+        )
+    return cast("Callable[..., Any]", plain)
+
+
+class Task:
+    """Starts the function at once. `connect` is that of `TaskProcess`."""
+
+    def __init__(
+        self,
+        time: VirtualTime,
+        label: str,
+        function: Callable[..., Any],
+        arguments: Sequence[Any],
+        connect: Callable[..., Any],
+    ) -> None:
+        self._time = time
+        self._function = function
+        self._arguments = [_copier(each) for each in arguments]
+        self._new_process = partial(TaskProcess, time, label, self._main, connect)
+        self._outcome: asyncio.Future[tuple[Any, BaseException | None]] = time.loop.create_future()
+        self.has_ended = False
+        """Whether the function has returned or raised, or the task was cancelled."""
+        self.processes = [self._new_process()]
+        """All but the last were killed."""
+
+    @property
+    def process(self) -> TaskProcess:
+        return self.processes[-1]
+
+    # -- faults. They take a `ProcessKind` like those of a member, although a task has only one process. ---------------
+
+    def kill(self, kind: object) -> None:
+        self.process.kill()
+
+    def pause(self, kind: object) -> None:
+        self.process.pause()
+
+    def resume(self, kind: object) -> None:
+        self.process.resume()
+
+    def restart(self) -> None:
+        if not self.has_ended:
+            self.processes.append(self._new_process())
+
+    # -- the result ---------------------------------------------------------------------------------------------------
+
+    def cancel(self) -> None:
+        """Kills the task permanently, unless its function has ended."""
+        if not self.has_ended:
+            self.has_ended = True
+            self.process.kill()
+
+    async def result(self) -> Any:
+        value, error = await self._outcome
+        if error is not None:
+            raise error
+        return value
+
+    def _main(self, process: TaskProcess) -> None:
+        value, error = None, None
+        try:
+            value = self._call(process)
+        except BaseException as failure:
+            error = failure
+        if process.is_alive:
+            self.has_ended = True
+            if not self._outcome.cancelled():
+                self._outcome.set_result((value, error))
+
+    def _call(self, process: TaskProcess) -> Any:
+        try:
+            value = self._function(*(copy(process) for copy in self._arguments))
+            if inspect.iscoroutine(value):
+                value = process.asyncio_run(value)
+        except SystemExit as ending:  # it would end the whole program, perhaps with the code of a success
+            raise RuntimeError(
+                f"the task {process.label!r} called sys.exit(): let it return, or kill it with sim.faults.kill"
+            ) from ending
+        if inspect.isgenerator(value) or inspect.isasyncgen(value):
+            raise ConfigError(
+                f"the task {process.label!r} returned a generator, whose body has not run: pass a function that "
+                "iterates over it"
+            )
+        return value
+
+
+def _copier(argument: Any) -> Callable[[TaskProcess], Any]:
+    """Returns what gives a process this argument. As on Ray, it gets its own copy of a client, or of a handle such as
+    a queue. Raises `ConfigError` for a client of a real store."""
+    match argument:
+        case Client() | Group() | AsyncGroup():
+            requester = requester_of(argument)
+            if not requester.runtime.is_simulated:
+                raise ConfigError(
+                    "a task was given a client of a store that is not simulated, so no fault would hit its calls: "
+                    "pass a client from sim.connect"
+                )
+            if isinstance(argument, Client):
+                requests = argument._requests
+                options = {"consistency": requests.consistency, "allow_pickle": requests.allow_pickle}
+                return lambda process: process.connect(Client, timeout_s=requester.timeout_s, **options)
+            group = partial(TaskProcess.connect, kind=Group, timeout_s=requester.timeout_s)
+            if isinstance(argument, Group):
+                return partial(group, consistency=argument._consistency)
+            return lambda process: group(process, consistency=argument._consistency).aio
+        case AsyncClient() | Handle() | Election() | AsyncElection():
+            make, parts, *states = argument.__reduce__()
+            return partial(_rebuild, make, [_copier(part) for part in parts], states)
+        case _:
+            return lambda _: argument
+
+
+def _rebuild(make: Any, parts: list[Callable[[TaskProcess], Any]], states: list[Any], process: TaskProcess) -> Any:
+    """Does what unpickling does with the result of `__reduce__`."""
+    copy = make(*(part(process) for part in parts))
+    for state in states:
+        vars(copy).update(state)
+    return copy
