@@ -20,6 +20,7 @@ import ray
 
 import raft_actors
 from raft_actors import ConfigError, FaultFailed, TimeLimitReached, UnsupportedEnvironment, analysis, kv
+from raft_actors.faults import Faults
 from raft_actors.simulation.tasks import process
 from tests.support.simulation.planted_bugs import CorrectBank, Sim
 
@@ -247,6 +248,25 @@ class TestFaults:
             assert store.get("a") == 1
         assert list(sim.run.ops.query("client == 'ann'")["status"]) == ["ok", "unknown"]
         assert analysis.check_run(sim.run)
+
+    def test_a_list_hits_tasks_but_not_on_ray(self, sim: Sim) -> None:
+        def worker() -> None:
+            starts.append(round(time.monotonic() - began_s))
+            time.sleep(5)
+
+        faults = [(1, 4, "kill", "ann", {"stay_down": True}), (6, 7, "pause", "ann"), (14, 1, "kill", "ann")]
+        starts, began_s = list[int](), sim.now_s
+        sim.faults.play(faults)
+        sim.gather(sim.task(worker, label="ann"))
+        assert (starts, round(sim.now_s - began_s)) == ([0, 5], 13)
+        sim.sleep(2)
+        assert [row["kind"] for row in sim.faults.faults()] == ["kill", "pause"]
+        sim.faults.check()
+        sim.faults.play([(0, 1, "kill", "anne")])
+        with pytest.raises(FaultFailed, match="anne"):
+            sim.faults.check()
+        with pytest.raises(ConfigError, match="Only a simulation can hit a worker"):
+            Faults("jobs", None).play(faults)  # type: ignore[arg-type]
 
     def test_cancelling_kills_permanently(self, sim: Sim) -> None:
         task = sim.task(blocking, trace := [])
