@@ -199,7 +199,7 @@ class Counterexample(RaftActorsError, AssertionError):
     What to do: Run `code`, which repeats the failure, and add prints or breakpoints.
 
     Attributes:
-        code: Python source that repeats the failure with `simulate`. It needs only the scenario and your class.
+        code: Python source that repeats the failure. It needs only the scenario and your class.
         faults: The faults that remain after shrinking, as a list for `Faults.play`.
         runs: How many runs with faults it took to find the failure.
         run: The recorded run of `code`, for the analysis. None if pandas or pyarrow is not installed.

@@ -23,7 +23,7 @@ import cloudpickle
 from raft_actors.application.machine import StateMachine
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.kv.errors import InvalidArgument
-from raft_actors.kv.testing.machine_runs import Answers, MachineOutcome, MachinePlan
+from raft_actors.kv.testing.machine_runs import LOADING, Answers, EntryStart, MachineOutcome, MachinePlan
 
 PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[3:]; from raft_actors.kv.testing.machine_runs import main; main(*sys.argv[1:3])"
@@ -38,6 +38,9 @@ CLOCK_STEPS: Final = (0, 1, -1, 65, -25)
 """By member: how far its clock is shifted. A date that the class compares with may be decades before or after today."""
 SNAPSHOTS_MAX: Final = 30
 """Each restored instance applies all later commands, so a snapshot at every position would take quadratic time."""
+ENTRY_MS: Final = 1000
+"""The log time between two commands."""
+TIMEOUT_S: Final = 120.0
 SHOWN_BYTES: Final = 120
 
 OTHER_PROCESS: Final = (
@@ -50,13 +53,17 @@ RESTORE: Final = (
 )
 
 
+class NotLoaded(AssertionError):
+    """Another process could not load the class."""
+
+
 @checked(timeout_s=TIME_LIMIT)
 def assert_deterministic(
     state_machine: type[StateMachine],
     commands: Iterable[bytes],
     queries: Iterable[bytes] = (),
     *,
-    timeout_s: float | None = 120.0,
+    timeout_s: float | None = TIMEOUT_S,
 ) -> None:
     """Asserts that a state machine gives the same answers in another process, after a query, and after a restore.
 
@@ -88,6 +95,26 @@ def assert_deterministic(
     __tracebackhide__ = True
     plan = _plan(state_machine, commands, queries)
     runs = _Runs(state_machine.__name__, timeout_s)
+    _compare_runs(runs, plan)
+    in_one_entry = [plan.entries[0], *([] for _ in plan.commands[1:])]
+    runs.run(replace(plan, entries=in_one_entry, queries_between=False))  # not compared: an answer may hold the index
+
+
+def check_log(state_machine: type, commands: list[bytes], entries: list[list[EntryStart]]) -> None:
+    """Like `assert_deterministic`, for commands in the entries that a group has given them. Also raises `NotLoaded`."""
+    plan = replace(_plan(state_machine, commands, ()), entries=entries)
+    _compare_runs(_Runs(state_machine.__name__, TIMEOUT_S), plan)
+
+
+def reject_in_other_process(call: str) -> None:
+    if NESTED in os.environ:
+        raise InvalidArgument(
+            f"{call} is called while the class's module is imported: move the call into a test function"
+        )
+
+
+def _compare_runs(runs: _Runs, plan: MachinePlan) -> None:
+    __tracebackhide__ = True
     first = runs.run(plan)
     expected, next_second_s = first.answers[0], time.monotonic() + 1
 
@@ -98,38 +125,45 @@ def assert_deterministic(
 
     advice = "Do not change the state in query(), for example by reading a defaultdict."
     runs.compare(expected, first.repeated, "after a query", advice)
-    runs.compare(runs.run(replace(plan, queries_between=False)).answers[0], expected, "after a query", advice)
+    if plan.queries:
+        runs.compare(runs.run(replace(plan, queries_between=False)).answers[0], expected, "after a query", advice)
 
-    positions = frozenset(len(plan.commands) * step // (SNAPSHOTS_MAX - 1) for step in range(SNAPSHOTS_MAX))
+    # A member takes a snapshot only between two entries.
+    between = [*(position for position in range(len(plan.commands)) if plan.entries[position]), len(plan.commands)]
+    positions = frozenset(between[(len(between) - 1) * step // (SNAPSHOTS_MAX - 1)] for step in range(SNAPSHOTS_MAX))
     saved = runs.run(replace(plan, snapshot_at=positions))
     runs.compare(expected, saved.answers[0], "after a snapshot", "Do not change the state in snapshot().")
-    restored = runs.run(replace(plan, restore_from=saved.snapshots), OTHER_MEMBERS[0])
-    for position, answers in restored.answers.items():
-        runs.compare(expected, answers, f"after a restore of the snapshot of {position} commands", RESTORE)
-
-    runs.run(replace(plan, in_one_entry=True, queries_between=False))  # not compared: an answer may contain the index
+    restoring = replace(plan, restore_from=saved.snapshots)
+    elsewhere = runs.run(restoring, OTHER_MEMBERS[0]).answers
+    if any(answers.items() - expected.items() for answers in elsewhere.values()):
+        # If the first member restores rightly, the state holds something of its process, such as its clock's time.
+        causes = (runs.run(restoring).answers, "", RESTORE), (elsewhere, " in another process", OTHER_PROCESS)
+        for restored, where, advice in causes:
+            for position, answers in restored.items():
+                runs.compare(
+                    expected, answers, f"after a restore of the snapshot of {position} commands{where}", advice
+                )
 
 
 def _plan(state_machine: object, commands: Iterable[bytes], queries: Iterable[bytes]) -> MachinePlan:
-    if NESTED in os.environ:
-        raise InvalidArgument(
-            "assert_deterministic is called while the class's module is imported: move the call into a test function"
-        )
+    reject_in_other_process("assert_deterministic")
     if not isinstance(state_machine, type):
         raise InvalidArgument(f"state_machine={state_machine!r:.80} is not a class: pass the class, not an instance")
     try:
         pickled = cloudpickle.dumps(state_machine)
-    except (pickle.PicklingError, TypeError) as failure:
+    except Exception as failure:  # an object's own `__reduce__` may raise anything
         raise InvalidArgument(
             f"{state_machine.__name__} cannot be sent to another process ({failure}): create such objects in __init__"
         ) from failure
     modules = {
         name for each in state_machine.__mro__ for name in accumulate(each.__module__.split("."), "{}.{}".format)
     }
+    all_commands = _all_bytes("commands", commands)
     plan = MachinePlan(
         pickled_class=pickled,
         module_files={name: getattr(sys.modules.get(name), "__file__", None) for name in modules},
-        commands=_all_bytes("commands", commands),
+        commands=all_commands,
+        entries=[[EntryStart(index, index * ENTRY_MS)] for index in range(1, len(all_commands) + 1)],
         queries=_all_bytes("queries", queries),
     )
     if not plan.commands:
@@ -184,7 +218,8 @@ class _Runs:
                 )
             outcome: MachineOutcome = pickle.loads(outcome_file.read_bytes())
         if outcome.failure is not None:
-            raise AssertionError(f"{self._name} would stop a member, because {outcome.failure}")
+            kind = NotLoaded if outcome.failure.startswith(LOADING) else AssertionError
+            raise kind(f"{self._name} would stop a member, because {outcome.failure}")
         return outcome
 
     def compare(self, expected: Answers, found: Answers, when: str, advice: str) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft_actors.application.machine import BatchMachine, create_machine
 from raft_actors.kv.testing.shifted_clock import shift_clock
@@ -23,8 +23,14 @@ T = TypeVar("T")
 Answers: TypeAlias = dict[str, bytes | str]
 """By the description of a call: its result, or the class of the exception that a query raised."""
 
-ENTRY_MS: Final = 1000
-"""The log time between two commands."""
+LOADING: Final = "loading the class"
+
+
+class EntryStart(NamedTuple):
+    """The arguments of a state machine's `begin_entry`."""
+
+    log_index: int
+    stamp_ms: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +40,8 @@ class MachinePlan:
     pickled_class: bytes
     module_files: dict[str, str | None]
     commands: list[bytes]
+    entries: list[list[EntryStart]]
+    """By position: the log entries that begin before the next command. None does if it shares the entry before."""
     queries: list[bytes]
     queries_between: bool = True
     """Whether the queries are asked at every position, or only at the end."""
@@ -41,8 +49,6 @@ class MachinePlan:
     restore_from: dict[int, bytes] = field(default_factory=dict)
     """By position: a snapshot from which a new instance continues. If empty, one instance applies all commands."""
     clock_offset_s: int = 0
-    in_one_entry: bool = False
-    """Whether all commands share one log entry, and so one index."""
 
 
 @dataclass(slots=True)
@@ -62,7 +68,7 @@ class _Run:
         self._plan = plan
         self._other_thread = ThreadPoolExecutor(1)
         self.outcome = MachineOutcome()
-        self.step = "loading the class"
+        self.step = LOADING
 
     def execute(self) -> None:
         source = pickle.loads(self._plan.pickled_class)
@@ -91,10 +97,10 @@ class _Run:
             head = self._call(snapshot_step, b"".join, islice(fragments, 1))
             if not is_end:
                 step = f"commands[{position}] = {plan.commands[position]!r:.80}"
-                if plan.in_one_entry and position > first:
+                if not plan.entries[position]:
                     step += " (commands can share an index, as here: for a unique id, keep a counter in the state)"
-                else:
-                    self._call(step, batches.begin_entry, position + 1, (position + 1) * ENTRY_MS)
+                for entry in plan.entries[position]:
+                    self._call(step, batches.begin_entry, *entry)
                 answers[step] = self._call(step, _apply, batches, plan.commands[position])
             if position in plan.snapshot_at:
                 self.outcome.snapshots[position] = head + self._call(snapshot_step, b"".join, fragments)

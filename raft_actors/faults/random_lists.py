@@ -8,21 +8,28 @@ A list has two *lanes*, in each of which one fault follows another. The lanes ov
 Raft hides most faults of members from a caller, so the cuts of clients find most bugs in a caller's code. The second
 lane has only one or two kinds of faults in each list, because a bug often needs one kind several times, and other kinds
 get in the way (Groce and others, "Swarm Testing", 2012).
+
+`explore` also needs faults that outlast a lease, faults of a simulation's tasks, and faults at the moment of a write.
+`draw_long_list` and `draw_aimed` give those.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 Entry: TypeAlias = tuple[Any, ...]
 """An entry of a list: the start, the length, the method and its arguments."""
 
 CUT_LENGTHS_S: Final = (2, 7, 7, 12)
 """Mostly longer than a call's default timeout of 5 s."""
+LONG_S: Final = 22
+"""Even four fifths of it outlast a lease with the default TTL."""
+PAUSE_LEADS_US: Final = (1, 300, 3_000, 15_000, 50_000)
+"""How long before a write a pause begins. The window may be a single line, or a call to another service."""
 MEMBER_LENGTHS_S: Final = (0.3, 2, 2, 7)
 """Too short for an election, long enough for one, and longer than a call's timeout."""
 RESTART_S: Final = 3.0
@@ -33,6 +40,13 @@ MEMBER_GAP_S_MAX: Final = 3.0
 CUT_GAP_S_MAX: Final = 60.0
 MEMBER_KINDS: Final = ("kill",) * 4 + ("pause", "slow_disk", "isolate", "partition", "drop", "duplicate", "reorder")
 """Only a kill makes a member restore a snapshot for certain, so kills are the likeliest."""
+
+
+class Write(NamedTuple):
+    """A request that a client has sent, this long after the start of a list."""
+
+    at_us: int
+    client: str
 
 
 def draw_list(rng: Random, clients: Sequence[str], members: int, length_s: float) -> list[Entry]:
@@ -48,6 +62,46 @@ def draw_list(rng: Random, clients: Sequence[str], members: int, length_s: float
     span_s = length_s + sum(cut[1] for cut in cuts)
     others = _lane(rng, span_s, lambda: _member_fault(rng, rng.choice(kinds), members))
     return sorted(cuts + others, key=lambda entry: entry[0])
+
+
+def draw_long_list(rng: Random, clients: Sequence[str], tasks: Sequence[str], length_s: float) -> list[Entry]:
+    """Like `draw_list`, with one lane: cuts that may outlast a lease, and kills and pauses of tasks."""
+
+    def draw() -> Entry:
+        kind = rng.choice(("cut", "kill", "kill", "down", "pause")) if tasks else "cut"
+        if kind == "cut":
+            return _cut(rng, clients, (7, LONG_S, LONG_S))
+        task, long_s = rng.choice(tasks), _about(rng, (7, LONG_S))
+        if kind == "down":
+            return long_s, "kill", task, {"stay_down": True}
+        return RESTART_S if kind == "kill" else long_s, kind, task
+
+    return _lane(rng, length_s, draw) if clients else []
+
+
+def draw_aimed(rng: Random, writes: Sequence[Write], tasks: Collection[str], partitioned: int) -> Iterator[Entry]:
+    """Yields one fault of each kind for each write, in a random order.
+
+    `partitioned` is the number of members if partitions are wanted, and else 0. Only a stale read notices them.
+    """
+    kinds = ["isolate", "drop", *(["partition"] * 2 if partitioned > 1 else [])]
+    aims = [(write, kind) for write in writes for kind in kinds + ["kill", "pause"] * (write.client in tasks)]
+    rng.shuffle(aims)
+    for (at_us, client), kind in aims:
+        lead_us, long_s = 1, _about(rng, (LONG_S,))
+        match kind:
+            case "isolate":  # the write arrives when its caller has long given up
+                fault: Entry = long_s, kind, client, {"held": True}
+            case "drop":  # it takes effect, and its caller does not learn that
+                fault = long_s, kind, {"reply": 1, "dst": client}
+            case "kill":  # before the write has left the process, or just afterwards
+                lead_us, fault = rng.choice((1, -1)), (RESTART_S, kind, client)
+            case "pause":
+                lead_us, fault = rng.choice(PAUSE_LEADS_US), (long_s, kind, client)
+            case _:  # some members miss the write
+                minority = sorted(rng.sample(range(partitioned), partitioned // 2))
+                fault = _partition(_about(rng, (7,)), minority, partitioned)
+        yield max(0, at_us - lead_us) / 1e6, *fault
 
 
 def draw_series(rng: Random, clients: Sequence[str], members: int, seconds: float) -> list[Entry]:
@@ -87,9 +141,9 @@ def _lane(rng: Random, gaps_s: float, draw: Callable[[], Entry]) -> list[Entry]:
     return lane
 
 
-def _cut(rng: Random, clients: Sequence[str]) -> Entry:
+def _cut(rng: Random, clients: Sequence[str], lengths_s: Sequence[float] = CUT_LENGTHS_S) -> Entry:
     """A held request arrives after its caller has given up. A request whose reply is lost takes effect at once."""
-    client, length_s = rng.choice(clients), _about(rng, CUT_LENGTHS_S)
+    client, length_s = rng.choice(clients), _about(rng, lengths_s)
     if rng.random() < 2 / 3:
         return length_s, "isolate", client, {"held": True}
     return length_s, "drop", {"reply": 1, "dst": client}

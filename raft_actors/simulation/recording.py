@@ -73,6 +73,7 @@ class SimulationRecorder(Observer):
         self._samples = Samples()
         self.clients: dict[str, None] = {}
         """The labels of the clients, in their order. The first write of a start is no client's, and has no row."""
+        self.on_client_call: Callable[[str, str, bytes], object] = lambda label, method, data: None
         self._last_ns = -1
         self._end_ns: int | None = None
         self._failure: RunError | None = None
@@ -129,6 +130,7 @@ class SimulationRecorder(Observer):
 
     def call_began(self, src: int | str, dst: MemberId, method: str, data: bytes, operations: int) -> CallEnded:
         if src in self.clients:
+            self.on_client_call(str(src), method, data)
             return CallRecords(src, self).begin(dst, method, len(data), operations=operations)
         if isinstance(src, str):
             return ignore_outcome

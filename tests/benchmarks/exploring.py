@@ -1,49 +1,85 @@
-"""How soon `explore` finds planted bugs with its defaults, how far it shrinks them, and its false alarms."""
+"""How soon `explore` finds known bugs with its defaults, how far it shrinks them, and its false alarms."""
 
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from statistics import median
+from typing import Final
 
 import raft_actors
 from raft_actors import Counterexample
+from raft_actors.simulation.explore import schedule
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.turns import REPOSITORY
-from tests.support.simulation import planted_bugs
-from tests.support.simulation.planted_bugs import BUGS, Program
+from tests.support.simulation import planted_bugs, published_bugs
+from tests.support.simulation.planted_bugs import Program
+from tests.support.simulation.published_bugs import PUBLISHED
+
+BUGS: Final = PUBLISHED | planted_bugs.BUGS
+FOUND_SHARE_MIN: Final = 0.8
+"""Of the seeds."""
+EARLY_RUNS_MAX: Final = 30
+RANDOM_RUNS: Final = 200
+"""Of the default number of runs."""
 
 
 def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
     """`clean_runs` is the number of runs of each corrected program."""
+    published: list[list[float]] = []
     for name in names:
-        bug, found, began_s = BUGS[name], list[Counterexample](), time.process_time()
+        bug, found, runs, began_s = BUGS[name], list[Counterexample](), list[float](), time.process_time()
         for seed in seeds:
             if (failure := _explore(bug.wrong, seed=seed)) is not None:
                 found.append(failure)
+            runs.append(math.inf if failure is None else failure.runs)
             say(f"{name}, seed {seed}: {'not found' if failure is None else failure.message.splitlines()[0]}")
         cpu_s = (time.process_time() - began_s) / len(seeds)
-        runs, left = [each.runs for each in found], [len(each.faults) for each in found]
-        repeated = count_repeated(name, found)
-        yield Figure(name=f"{name}: found", value=len(found), unit="seeds", at_least=0.8 * len(seeds))
-        yield Figure(name=f"{name}: runs until found, median", value=median(runs) if runs else None)
+        left = [len(each.faults) for each in found]
+        yield Figure(name=f"{name}: found", value=len(found), unit="seeds", at_least=FOUND_SHARE_MIN * len(seeds))
+        yield Figure(name=f"{name}: runs until found, median", value=median(runs) if median(runs) < math.inf else None)
+        if name in PUBLISHED:
+            published.append(runs)
+        else:  # these need no aimed run, so those are only a cost
+            alone = median(_random_runs_until_found(bug.wrong, seed) for seed in seeds)
+            yield Figure(
+                name=f"{name}: the same, over that of random runs alone", value=median(runs) / alone, at_most=2.2
+            )
         yield Figure(name=f"{name}: faults left, median", value=median(left) if left else None, at_most=bug.faults_max)
-        yield Figure(name=f"{name}: repeated in a new process", value=repeated, at_least=len(found))
+        yield Figure(name=f"{name}: repeated in a new process", value=count_repeated(name, found), at_least=len(found))
         yield Figure(name=f"{name}: CPU time to find and shrink, mean", value=cpu_s, unit="s")
         if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
             say(f"{name}, corrected: {alarm}")
         yield Figure(name=f"{name}: alarms in {clean_runs} corrected runs", value=int(alarm is not None), at_most=0)
+    if len(published) == len(PUBLISHED):
+        mostly = sum(sum(map(math.isfinite, runs)) >= FOUND_SHARE_MIN * len(seeds) for runs in published)
+        early = sum(median(runs) <= EARLY_RUNS_MAX for runs in published)
+        yield Figure(name="published bugs: found for four fifths of the seeds", value=mostly, at_least=10)
+        yield Figure(name=f"published bugs: found within {EARLY_RUNS_MAX} runs at the median", value=early)
 
 
 def _explore(program: Program, **options: int) -> Counterexample | None:
     try:
-        raft_actors.explore(program.scenario, state_machine=program.state_machine, **options)
+        raft_actors.explore(program.scenario, state_machine=program.state_machine, **options)  # type: ignore[arg-type]
     except Counterexample as failure:
         return failure
     return None
+
+
+def _random_runs_until_found(program: Program, seed: int) -> float:
+    """Counts a bug that is not found as found in the last run, which can only make these runs look better."""
+    options = {"state_machine": program.state_machine}
+    calm = Trial(scenario=program.scenario, seed=seed * (schedule.RUNS_MAX + 1), options=options)
+    trials = islice(schedule.random_trials(calm, first_run(calm, AppliedCommands())[1]), RANDOM_RUNS)
+    return next((number for number, trial in enumerate(trials, 1) if trial.run().error is not None), RANDOM_RUNS)
 
 
 def count_repeated(name: str, failures: Sequence[Counterexample]) -> int:
@@ -61,9 +97,9 @@ def count_repeated(name: str, failures: Sequence[Counterexample]) -> int:
 
 def _error_of(name: str, code: str) -> str | None:
     try:
-        exec(code, {**vars(planted_bugs), "scenario": BUGS[name].wrong.scenario})
+        exec(code, {**vars(planted_bugs), **vars(published_bugs), "scenario": BUGS[name].wrong.scenario})
     except Exception as error:
-        return repr(error)
+        return repr(error.__cause__ if isinstance(error, Counterexample) else error)
     return None
 
 

@@ -1,9 +1,12 @@
 """`explore` runs a user's scenario under random faults, and shrinks the first failure to the fewest faults.
 
-search.py    the public call: a first run without faults, and then one run for each seed
-trial.py     one run: a seed, a list of faults and the settings, and how the scenario failed in it
-shrinking.py drops the faults that the failure does not need
-report.py    the error's message, and the code that repeats the failure
+search.py         the public call: a first run without faults, and then the runs with faults
+outline.py        what the first run shows: the clients, the tasks, and the times of their writes
+machine_check.py  checks in other processes that a user's class is deterministic
+schedule.py       the faults of each run
+trial.py          one run: a seed, a list of faults and the settings, and how the scenario failed in it
+shrinking.py      drops the faults that the failure does not need, and shortens the others
+report.py         the error's message, and the code that repeats the failure
 
 faults/random_lists.py draws the faults.
 """

@@ -6,20 +6,28 @@ import dataclasses
 import linecache
 import os
 import textwrap
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
+from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
 
 FAULTS_SHOWN_MAX: Final = 4
 ERROR_LINES_MAX: Final = 2
+WAITS_SHOWN_MAX: Final = 6
 LINE_CHARS_MAX: Final = 400
 CALLS_MAY_FAIL: Final = (
     "Calls may fail under faults. To allow for that, catch raft_actors.OperationError: a write whose `outcome` is "
     '"unknown" may still take effect. Or let the calls wait, with sim.connect(timeout_s=None). Call sim.faults.heal() '
     "before the final checks."
+)
+ONLY_SIMULATED: Final = "On Ray, play cannot kill or pause a task, so this list works only in a simulation."
+MAY_NEED_A_PATCH: Final = (
+    "The other processes import the class's module again. If the class needs a patch of your test, pass "
+    "check_determinism=False."
 )
 DOES_NOT_REPEAT: Final = (
     "The scenario does not repeat itself: a second run with the same seed and faults went differently, so nothing was "
@@ -41,10 +49,18 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats:
         lines = [f"  {_in_words(each)}" for each in faults[:FAULTS_SHOWN_MAX]]
         if len(faults) > FAULTS_SHOWN_MAX:
             lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
+        if any(map(_hits_task, faults)):
+            lines.append(ONLY_SIMULATED)
         paragraphs.append("\n".join(["The faults:", *lines]))
     paragraphs += _advice(result) if repeats else [DOES_NOT_REPEAT]
     paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result.trial).rstrip()}")
     return "\n\n".join(paragraphs)
+
+
+def message_of_flaw(flaw: AssertionError, code: str) -> str:
+    """`flaw` is the failure of the checks in machine_check.py."""
+    headline = "the commands of the first run fail in other processes, which real members are"
+    return "\n\n".join([headline, str(flaw).rstrip(), MAY_NEED_A_PATCH, f"To repeat it:\n{code.rstrip()}"])
 
 
 def _what_failed(result: TrialResult) -> str:
@@ -76,19 +92,27 @@ def _advice(result: TrialResult) -> list[str]:
     error = None if result.error is None or result.member_failure is not None else first_of(result.error)
     if isinstance(error, OperationError) and result.trial.faults:
         return [CALLS_MAY_FAIL]
-    if isinstance(error, TimeLimitReached):  # its notes say where the coroutines wait
-        return ["\n".join(notes[:ERROR_LINES_MAX])] if (notes := getattr(error, "__notes__", None)) else []
+    if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
+        return ["\n".join(notes[:WAITS_SHOWN_MAX])] if (notes := getattr(error, "__notes__", None)) else []
     return []
+
+
+def _hits_task(entry: Entry) -> bool:
+    """The lists name the members by their roles, and a plain client has no process to hit."""
+    call = NamedEntry.of(entry)
+    return call.method in ("kill", "pause") and call.arguments[0] not in ROLES
 
 
 def _in_words(entry: Entry) -> str:
     """Describes one of the faults that faults/random_lists.py draws."""
     call = NamedEntry.of(entry)
     node = call.arguments[0] if call.arguments else None
-    who = f"the {node}" if node in ("leader", "follower") else f"client {node!r}"
+    who = f"the {node}" if node in ROLES else f"{'task' if _hits_task(entry) else 'client'} {node!r}"
     match call.method:
+        case "kill" if call.keywords:
+            what = f"{who} is killed, and stays down"
         case "kill":
-            return f"at {call.start_s:g} s: {who} is killed, and restarts"
+            return f"at {call.start_s:.10g} s: {who} is killed, and restarts"
         case "isolate":
             what = f"{who} is cut off, and the messages {'arrive afterwards' if call.keywords['held'] else 'are lost'}"
         case "drop" if "dst" in call.keywords:
@@ -104,20 +128,33 @@ def _in_words(entry: Entry) -> str:
         case _:
             effect = "arrive twice" if call.method == "duplicate" else "are overtaken"
             what = f"{100 * call.arguments[0]:g} % of all messages {effect}"
-    return f"at {call.start_s:g} s, for {call.length_s:g} s: {what}"
+    return f"at {call.start_s:.10g} s, for {call.length_s:g} s: {what}"
 
 
 def code_of(trial: Trial) -> str:
     """Returns source that does what `trial.run` does, in the module of the scenario."""
-    arguments = [f"{name}={_source_of(value)}" for name, value in trial.arguments.items()]
-    name = getattr(trial.scenario, "__qualname__", "")
-    body = [f"{name if name.isidentifier() else 'scenario'}(sim)"]
+    body = [f"{_name_of(trial)}(sim)"]
     if 1 < len(trial.faults) <= FAULTS_SHOWN_MAX:
         body[:0] = ["sim.faults.play([", *(f"    {each!r}," for each in trial.faults), "])"]
     elif trial.faults:
         body.insert(0, f"sim.faults.play({list(trial.faults)!r})")
     block = textwrap.indent("\n".join(body), "    ")
-    return f"import raft_actors\nwith raft_actors.simulate({', '.join(arguments)}) as sim:\n{block}\n"
+    return f"import raft_actors\nwith raft_actors.simulate({_keywords(trial.arguments)}) as sim:\n{block}\n"
+
+
+def code_of_search(calm: Trial, seed: int) -> str:
+    """Returns source that repeats the first run of a search with this seed, and the checks that follow it."""
+    arguments = _keywords({"runs": 1, "seed": seed, **calm.options})
+    return f"import raft_actors\nraft_actors.explore({_name_of(calm)}, {arguments})\n"
+
+
+def _name_of(trial: Trial) -> str:
+    name: str = getattr(trial.scenario, "__qualname__", "")
+    return name if name.isidentifier() else "scenario"
+
+
+def _keywords(arguments: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name}={_source_of(value)}" for name, value in arguments.items())
 
 
 def _source_of(value: Any) -> str:

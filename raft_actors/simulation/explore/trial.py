@@ -54,14 +54,18 @@ class Trial:
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
             sim.faults._play_random(self.faults)
+        error, ended_s = None, 0.0
         try:
             with sim:
-                self.scenario(sim)
-        except BaseException as error:
-            if not (isinstance(error, Exception) or type(error).__name__ in ALSO_FAILURES):
+                try:
+                    self.scenario(sim)
+                finally:
+                    ended_s = sim.now_s
+        except BaseException as failure:
+            if not (isinstance(failure, Exception) or type(failure).__name__ in ALSO_FAILURES):
                 raise
-            return TrialResult(self, sim, error, member_failure(sim._world))
-        return TrialResult(self, sim, None, None)
+            error = failure
+        return TrialResult(self, sim, ended_s, error, None if error is None else member_failure(sim._world))
 
 
 class TrialResult(NamedTuple):
@@ -69,6 +73,8 @@ class TrialResult(NamedTuple):
 
     trial: Trial
     sim: Simulation[Any]
+    ended_s: float
+    """When the scenario returned or raised."""
     error: BaseException | None
     """What the `with` block has raised; None if the scenario has passed."""
     member_failure: PeerFailed | None

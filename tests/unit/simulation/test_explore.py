@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import itertools
 import pickle
+import sys
+import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,9 +17,13 @@ import pytest
 
 import raft_actors
 from raft_actors import ConfigError, Counterexample, Durations, OperationError, PeerFailed, RaftConfig, explore, kv
-from raft_actors.simulation.explore import search
+from raft_actors.simulation.explore import schedule, search
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.exploring import count_repeated
 from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
+from tests.support.simulation.published_bugs import PUBLISHED
 
 pytestmark = pytest.mark.long
 
@@ -30,7 +38,8 @@ def failure_of(scenario: Any, **options: Any) -> Counterexample:
 
 
 def draw_always(monkeypatch: pytest.MonkeyPatch, *faults: tuple[Any, ...]) -> None:
-    monkeypatch.setattr(search, "draw_list", lambda *_: list(faults))
+    monkeypatch.setattr(schedule, "draw_list", lambda *_: list(faults))
+    monkeypatch.setattr(schedule, "_aimed_trials", schedule.random_trials)
 
 
 def one_put(sim: Sim) -> None:
@@ -51,7 +60,7 @@ class TestFailures:
         assert isinstance(failure, AssertionError)
         assert str(failure.__cause__) == "an entry is logged twice"
         assert 1 <= len(failure.faults) <= 2
-        assert 1 <= failure.runs <= 200
+        assert 1 <= failure.runs <= 300
         assert "assert len(entries) == len(set(entries))" in str(failure)
         assert str(failure).endswith(failure.code.rstrip())
         assert [failure.run.path] == list(tmp_path.iterdir())
@@ -77,7 +86,8 @@ class TestFailures:
         failure = failure_of(one_put, members=1)
         assert isinstance(failure.__cause__, OperationError)
         assert "Calls may fail under faults" in str(failure)
-        assert "at 0 s, for 7 s: client 'ann' is cut off" in str(failure)
+        assert "at 0 s, for 6 s: client 'ann' is cut off" in str(failure), "the call's timeout ends at 5.1 s"
+        assert "On Ray" not in str(failure)
         tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
         assert tried == {"runs": 2, "faults": {"isolate": 2}}
 
@@ -116,7 +126,7 @@ class TestFailures:
 
         draw_always(monkeypatch, (0, 7, "reorder", 0.3))
         failure = failure_of(lambda sim: sim.gather(wait(sim)), members=1)
-        assert "limit of 128 s" in str(failure)
+        assert "limit of 121 s" in str(failure)
         assert "wait waits at" in str(failure)
 
     def test_the_code_has_every_setting_and_pytests_own_failure_counts(self) -> None:
@@ -146,6 +156,119 @@ class TestFailures:
         assert "sim.faults.play(" in caught.value.__notes__[0]
 
 
+class TestAiming:
+    def test_a_kill_finds_the_gap_between_an_effect_and_the_write_after_it(self) -> None:
+        def worker(sent: list[str]) -> None:
+            store = kv.connect("mail", timeout_s=None)
+            if "sent" not in store:
+                time.sleep(0.2)
+                sent.append("mail")
+                store.put("sent", True)
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(worker, sent := [], label="ann"))
+            assert len(sent) == 1
+
+        def draw_both_kills(rng: Any, *outline: Any) -> Iterator[Any]:
+            drawn = (fault for _ in range(20) for fault in draw_aimed(rng, *outline))
+            return (fault for fault in drawn if fault[2] == "kill")
+
+        draw_aimed = schedule.draw_aimed
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(schedule, "draw_aimed", draw_both_kills)
+            failure = failure_of(scenario, members=1)
+        assert "task 'ann' is killed, and restarts\nOn Ray, play cannot" in str(failure)
+        with pytest.raises(AssertionError, match="2 == 1"):
+            exec(failure.code, {"scenario": scenario})
+
+    def test_each_write_gets_each_kind_and_only_stale_reads_get_partitions(self) -> None:
+        def aimed_kinds(consistency: Any) -> set[tuple[str, float]]:
+            def scenario(sim: Sim) -> None:
+                store = sim.connect(timeout_s=None, consistency=consistency)
+                sim.gather(sim.task(lambda own: (own.put("a", 1), own.get("a")), store))
+
+            first, outline = first_run(Trial(scenario=scenario, seed=0, options={}), AppliedCommands())
+            runs = list(itertools.islice(schedule.trials(first.trial, outline), 300))
+            aimed = [fault for run in runs if run.seed == 0 for fault in run.faults]
+            assert len(aimed) == len(outline.writes) * (6 if consistency == "stale" else 4)
+            assert {run.seed for run in runs} >= set(range(1, 201))
+            return {(kind, length_s > 15.45) for _, length_s, kind, *_ in aimed}
+
+        usual = {("isolate", True), ("drop", True), ("pause", True), ("kill", False)}
+        assert aimed_kinds("linearizable") == usual
+        assert aimed_kinds("stale") == usual | {("partition", False)}
+
+    def test_a_downtime_that_does_not_matter_becomes_a_plain_kill(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: (kv.connect().counter("starts").add(), time.sleep(1))))
+            assert sim.connect().get("starts") == 1
+
+        draw_always(monkeypatch, (0.5, 20, "kill", "task-1", {"stay_down": True}))
+        assert [each[2:] for each in failure_of(scenario, members=1).faults] == [("kill", "task-1")]
+
+
+class Ledger(CorrectBank):
+    """A command may name an earlier entry by its index, and a query shows the clock. Both are right."""
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        if command:
+            self.done.remove(command.decode())
+        self.done.append(str(index))
+        return b"%d" % index
+
+    def query(self, request: bytes) -> bytes:
+        return b"%f" % time.time()
+
+
+def name_earlier_entries(sim: Sim) -> None:
+    group = sim.connect(timeout_s=None)
+    for index in sim.gather(group.aio.submit(b""), group.aio.submit(b""), group.aio.submit(b"")):
+        group.submit(index)
+    group.query(b"")
+
+
+def submit_one(sim: Sim) -> None:
+    sim.connect(timeout_s=None).submit(b"1")
+
+
+class TestDeterminism:
+    def test_a_clock_in_apply_is_found_and_restore_is_not_blamed(self) -> None:
+        program = PUBLISHED["clock in apply"].wrong
+        failure = failure_of(program.scenario, state_machine=program.state_machine, members=1, seed=3)
+        assert (failure.runs, failure.faults) == (0, [])
+        assert "let the caller put times" in str(failure)
+        assert "Make snapshot()" not in str(failure)
+        assert failure.code.endswith("explore(scenario, runs=1, seed=3, state_machine=Tokens, members=1)\n")
+
+    def test_the_commands_keep_their_indexes_and_no_query_is_asked(self) -> None:
+        explore(name_earlier_entries, state_machine=Ledger, members=1, runs=1)
+
+    def test_a_class_that_needs_a_patch_fails_with_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(Fragile, "apply", CorrectBank.apply)
+        options: dict[str, Any] = {"state_machine": Fragile, "members": 1, "runs": 1}
+        with pytest.raises(Counterexample, match="pass check_determinism=False"):
+            explore(lambda sim: sim.connect(timeout_s=None).submit(b"poison"), **options)
+        explore(lambda sim: sim.connect(timeout_s=None).submit(b"poison"), check_determinism=False, **options)
+
+    def test_a_class_that_cannot_be_pickled_is_skipped(self) -> None:
+        locked = type("Locked", (CorrectBank,), {"lock": threading.Lock()})
+        with pytest.warns(RuntimeWarning, match="has not checked that Locked") as caught:
+            explore(submit_one, state_machine=locked, members=1, runs=1)
+        assert caught[0].filename == __file__
+
+    def test_so_is_one_whose_module_explores(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        (tmp_path / "eager.py").write_text(
+            "from raft_actors import explore\n"
+            "from tests.support.simulation.planted_bugs import CorrectBank\n"
+            "class Eager(CorrectBank): pass\n"
+            "explore(lambda sim: sim.connect(timeout_s=None).submit(b'1'), state_machine=Eager, members=1, runs=1)\n"
+        )
+        monkeypatch.syspath_prepend(tmp_path)
+        with pytest.warns(RuntimeWarning, match="explore is called while the class's module is imported"):
+            importlib.import_module("eager")
+        del sys.modules["eager"]
+
+
 class TestRuns:
     def test_seeds_share_no_run_and_most_runs_take_snapshots_unless_the_user_decides(self) -> None:
         seen: list[tuple[int, int]] = []
@@ -156,9 +279,10 @@ class TestRuns:
 
         explore(scenario, members=1, runs=20)
         assert sum(log_bytes < 10_000 for _, log_bytes in seen) > 10
+        assert [seed for seed, _ in seen[1::2]] == list(range(1, 11))
         explore(scenario, members=1, runs=3, seed=1, config=kv.Config(raft=RaftConfig(snapshot_log_bytes=9999)))
         assert {log_bytes for _, log_bytes in seen[21:]} == {9999}
-        assert len({seed for seed, _ in seen}) == 25
+        assert not {seed for seed, _ in seen[:21]} & {seed for seed, _ in seen[21:]}
 
     def test_faults_aim_at_the_time_and_the_clients_before_heal(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
@@ -169,7 +293,7 @@ class TestRuns:
             sim.sleep(1)
 
         drawn = []
-        monkeypatch.setattr(search, "draw_list", lambda _, *outline: drawn.append(outline) or [])
+        monkeypatch.setattr(schedule, "draw_list", lambda _, *outline: drawn.append(outline) or [])
         explore(scenario, members=1, runs=1)
         assert drawn == [(["ann"], 1, pytest.approx(2))]
 

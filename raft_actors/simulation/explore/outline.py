@@ -1,0 +1,84 @@
+"""The first run of a scenario has no faults. It shows where the later runs can aim theirs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from raft_actors.errors import ConfigError
+from raft_actors.faults.random_lists import Write
+from raft_actors.protocol.client_messages import decode_query
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.trial import Trial, TrialResult
+from raft_actors.simulation.simulation import Simulation
+
+
+@dataclass(slots=True)
+class Outline:
+    """The part of a scenario that faults can hit: up to its first `heal`, or else its end."""
+
+    length_s: float = 0.0
+    members: int = 0
+    clients: list[str] = field(default_factory=list)
+    """The labels, with those of the tasks."""
+    tasks: list[str] = field(default_factory=list)
+    writes: list[Write] = field(default_factory=list)
+    has_calls: bool = False
+    has_stale_reads: bool = False
+
+
+class _Watcher:
+    """Fills an outline while the scenario runs."""
+
+    def __init__(self, sim: Simulation[Any], outline: Outline) -> None:
+        self._sim = sim
+        self._outline = outline
+        self._began_us = sim._time.now_us
+        self._is_done = False
+        sim._injector.on_heal = self.finish
+        sim._recorder.on_client_call = self._note_call
+
+    def _note_call(self, client: str, method: str, data: bytes) -> None:
+        if self._is_done:
+            return
+        self._outline.has_calls = True
+        if method == "submit":
+            self._outline.writes.append(Write(self._sim._time.now_us - self._began_us, client))
+        elif method == "query" and decode_query(data).consistency == "stale":
+            self._outline.has_stale_reads = True
+
+    def finish(self) -> None:
+        if self._is_done:
+            return
+        self._is_done = True
+        sim, outline = self._sim, self._outline
+        outline.length_s = sim.now_s - self._began_us / 1e6
+        outline.members = len(sim._world.members)
+        outline.clients = list(sim._recorder.clients)
+        outline.tasks = list(map(str, sim._tasks))
+
+
+def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outline]:
+    """Also fills `applied`. Raises `ConfigError` if the scenario injects faults, or leaves them no target."""
+    outline = Outline()
+
+    def observed(sim: Simulation[Any]) -> object:
+        watcher = _Watcher(sim, outline)
+        applied.listen(sim._world)
+        try:
+            return calm.scenario(sim)
+        finally:
+            watcher.finish()
+
+    result = replace(calm, scenario=observed).run()
+    if result.sim.faults.faults() or result.sim._injector.list_count:
+        raise ConfigError(
+            "the scenario injects faults itself, which explore could neither vary nor shrink: remove those calls, "
+            "except sim.faults.heal(), or run the scenario with raft_actors.simulate"
+        )
+    if result.error is None and outline.length_s == 0:
+        raise ConfigError(
+            "no virtual time passes before the scenario ends or calls heal(), so no fault could hit it: call the store "
+            "or sim.gather first, and sim.faults.heal() only before the final checks"
+        )
+    return result._replace(trial=calm), outline

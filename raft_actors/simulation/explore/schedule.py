@@ -1,0 +1,64 @@
+"""Decides the faults of each run. Two kinds of runs take turns:
+
+*Random runs* have a seed of their own, and a list from `draw_list`.
+
+*Aimed runs* repeat the first run, with one fault at one of its writes. A run is the same as the first until its fault
+begins, so a plain time hits a window of microseconds, which chance would miss. Some are replaced by a run with long
+faults at any time, which also finds the bugs that need several of them, or another order of events.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from random import Random
+from typing import Any, Final
+
+from raft_actors.config import RaftConfig
+from raft_actors.faults.random_lists import draw_aimed, draw_list, draw_long_list
+from raft_actors.kv.config import Config
+from raft_actors.simulation.explore.outline import Outline
+from raft_actors.simulation.explore.trial import Trial
+
+RUNS_MAX: Final = 99_999
+"""The runs of the seed s are simulated with the seeds from `s * (RUNS_MAX + 1)` on, so two values share no run."""
+SNAPSHOT_LOG_BYTES: Final = (256, 256, 256, 2048, None)
+"""What a run draws. None keeps the default, with which a test never takes a snapshot."""
+LONG_EVERY: Final = 4
+"""One in this many aimed runs is replaced."""
+
+
+def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+    """Yields runs without end. Of each 300, the first 200 alternate, since a scenario has few writes to aim at."""
+    random, aimed = random_trials(calm, outline), _aimed_trials(calm, outline)
+    return map(next, itertools.cycle([random, aimed] * 100 + [random] * 100))
+
+
+def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+    for seed in itertools.count(calm.seed + 1):
+        rng = Random(f"{seed}/faults")
+        faults = draw_list(rng, outline.clients, outline.members, outline.length_s)
+        yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
+
+
+def _aimed_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+    partitioned = outline.members if outline.has_stale_reads else 0
+    aims = draw_aimed(Random(f"{calm.seed}/aims"), outline.writes, outline.tasks, partitioned)
+    for number in itertools.count(1):
+        if number % LONG_EVERY and (fault := next(aims, None)) is not None:
+            yield replace(calm, faults=[fault])
+        else:
+            rng = Random(f"{(seed := calm.seed + RUNS_MAX + 1 - number)}/faults")
+            faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s)
+            yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
+
+
+def _draw_snapshots(rng: Random, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    log_bytes = rng.choice(SNAPSHOT_LOG_BYTES)
+    config = options.get("config") or RaftConfig()
+    raft = config.raft if isinstance(config, Config) else config
+    if log_bytes is None or raft.snapshot_log_bytes != RaftConfig().snapshot_log_bytes:
+        return options
+    raft = replace(raft, snapshot_log_bytes=log_bytes)
+    return {**options, "config": replace(config, raft=raft) if isinstance(config, Config) else raft}
