@@ -81,4 +81,9 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "no virtual time passes before the scenario ends or calls heal(), so no fault could hit it: call the store "
             "or sim.gather first, and sim.faults.heal() only before the final checks"
         )
+    if result.error is None and not outline.has_calls:
+        raise ConfigError(
+            "no simulated client makes a call before the scenario ends or calls heal(), so no fault could hit one: get "
+            "the clients from sim.connect, or run the code that calls kv.connect with sim.task"
+        )
     return result._replace(trial=calm), outline

@@ -73,7 +73,9 @@ def explore(
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
-        ConfigError: An argument is invalid. Or the scenario injects faults itself, or leaves no time for any.
+        ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
+            nothing: no simulated client makes a call before `heal`, the scenario returns a coroutine or a generator, a
+            thread calls the simulated store, or `connect`, `start` or `shutdown` is called outside a task.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)

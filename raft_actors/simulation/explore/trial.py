@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.errors import PeerFailed
+from raft_actors.client.redirection import without_real_stores
+from raft_actors.errors import ConfigError, PeerFailed
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
@@ -50,21 +52,26 @@ class Trial:
         return arguments
 
     def run(self, record_dir: str | None = None) -> TrialResult:
-        """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C."""
+        """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C.
+
+        Raises `ConfigError` if some of the scenario's code has escaped the simulation, since no fault could hit that.
+        """
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
             sim.faults._play_random(self.faults)
         error, ended_s = None, 0.0
         try:
-            with sim:
+            with without_real_stores(sim._time.note_misuse), sim:
                 try:
-                    self.scenario(sim)
+                    _reject_unstarted(self.scenario(sim), sim)
                 finally:
                     ended_s = sim.now_s
         except BaseException as failure:
             if not (isinstance(failure, Exception) or type(failure).__name__ in ALSO_FAILURES):
                 raise
             error = failure
+        if (misuse := sim._time.misuse) is not None:
+            raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
         return TrialResult(self, sim, ended_s, error, None if error is None else member_failure(sim._world))
 
 
@@ -85,6 +92,14 @@ class TrialResult(NamedTuple):
             return None
         error = first_of(self.error)
         return Symptom(type(error), _deepest_place(error), self.member_failure is not None)
+
+
+def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
+    if inspect.iscoroutine(returned):
+        returned.close()  # or Python would warn that it was never awaited
+    if inspect.iscoroutine(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        advice = "pass a coroutine to sim.gather, and iterate over a generator"
+        sim._time.note_misuse(ConfigError(f"it returns {returned!r:.80}, whose body has not run: {advice}"))
 
 
 def first_of(error: BaseException) -> BaseException:

@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import importlib
 import itertools
+import operator
 import pickle
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raft_actors
+import raft_actors.faults
 from raft_actors import ConfigError, Counterexample, Durations, OperationError, PeerFailed, RaftConfig, explore, kv
+from raft_actors.kv import testing
 from raft_actors.simulation.explore import schedule, search
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
@@ -40,6 +44,12 @@ def failure_of(scenario: Any, **options: Any) -> Counterexample:
 def draw_always(monkeypatch: pytest.MonkeyPatch, *faults: tuple[Any, ...]) -> None:
     monkeypatch.setattr(schedule, "draw_list", lambda *_: list(faults))
     monkeypatch.setattr(schedule, "_aimed_trials", schedule.random_trials)
+
+
+def idle(sim: Sim, seconds: float) -> None:
+    """Lets time pass, after a call that no fault can make fail."""
+    sim.connect("ann").submit_get("a")
+    sim.sleep(seconds)
 
 
 def one_put(sim: Sim) -> None:
@@ -70,7 +80,7 @@ class TestFailures:
 
     def test_shrinking_keeps_the_line_that_failed(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
-            sim.sleep(1)
+            idle(sim, 1)
             kinds = {row["kind"] for row in sim.faults.faults()}
             assert not kinds >= {"pause", "duplicate"}
             assert not kinds
@@ -103,7 +113,7 @@ class TestFailures:
         numbers = itertools.count()
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             assert next(numbers) != 1
 
         assert "does not repeat itself" in str(failure_of(scenario, members=1))
@@ -112,7 +122,7 @@ class TestFailures:
         seen = []
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             seen.append(sim.now_s)
             assert len(seen) == 1
 
@@ -120,6 +130,7 @@ class TestFailures:
 
     def test_a_wait_without_end_fails_two_minutes_after_the_faults(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def wait(sim: Sim) -> None:
+            sim.connect().submit_get("a")
             await asyncio.sleep(1)
             if sim.faults.faults():
                 await asyncio.Event().wait()
@@ -146,7 +157,7 @@ class TestFailures:
         numbers = itertools.count()
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             if (number := next(numbers)) == 3:
                 raise KeyboardInterrupt
             assert number == 0
@@ -275,7 +286,7 @@ class TestRuns:
 
         def scenario(sim: Sim) -> None:
             seen.append((sim._seed, sim._world.config.snapshot_log_bytes))
-            sim.sleep(0.01)
+            idle(sim, 0.01)
 
         explore(scenario, members=1, runs=20)
         assert sum(log_bytes < 10_000 for _, log_bytes in seen) > 10
@@ -286,8 +297,7 @@ class TestRuns:
 
     def test_faults_aim_at_the_time_and_the_clients_before_heal(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
-            sim.connect("ann")
-            sim.sleep(2)
+            idle(sim, 2)
             sim.faults.heal()
             sim.connect("checker")
             sim.sleep(1)
@@ -299,7 +309,7 @@ class TestRuns:
 
     def test_a_long_search_shows_progress(self, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
         monkeypatch.setattr(search, "QUIET_S", 0)
-        explore(lambda sim: sim.sleep(0.01), members=1, runs=2)
+        explore(lambda sim: idle(sim, 0.01), members=1, runs=2)
         assert "explore after 0 s: searching" in capsys.readouterr().err
 
     @pytest.mark.parametrize(
@@ -309,6 +319,10 @@ class TestRuns:
             (lambda sim: sim.faults.isolate("ann") and one_put(sim), {}, "injects faults itself"),
             (lambda sim: sim.faults.play([(9, 1, "kill", 0)]), {}, "injects faults itself"),
             (lambda sim: sim.faults.heal() or one_put(sim), {}, "no fault could hit it"),
+            (lambda sim: sim.connect() and sim.sleep(1), {}, "no simulated client makes a call"),
+            (lambda sim: (sim.sleep(1), sim.faults.heal(), one_put(sim)), {}, "no simulated client makes a call"),
+            (lambda sim: one_put(sim) or asyncio.sleep(1), {}, "whose body has not run"),
+            (lambda sim: one_put(sim) or (each for each in "ab"), {}, "whose body has not run"),
             (asyncio.sleep, {}, "an async function"),
             (one_put, {"runs": 0}, "runs=0"),
             (one_put, {"seed": "7"}, "whole number"),
@@ -318,6 +332,61 @@ class TestRuns:
     def test_a_mistake_is_no_counterexample(self, scenario: Any, options: dict[str, Any], said: str) -> None:
         with pytest.raises(ConfigError, match=said):
             explore(scenario, members=1, **options)
+
+
+def in_a_thread(call: Callable[[], object]) -> None:
+    """Swallows the call's error."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(call)
+
+
+class TestEscapes:
+    @pytest.mark.parametrize("run", [operator.call, in_a_thread])
+    @pytest.mark.parametrize(
+        "call",
+        [
+            lambda: kv.connect("jobs").put("a", 1),
+            lambda: kv.start("jobs").put("a", 1),
+            lambda: kv.Client("jobs").put("a", 1),
+            lambda: kv.shutdown("jobs"),
+            lambda: raft_actors.connect("jobs"),
+            lambda: raft_actors.start("jobs", Bank),
+            lambda: raft_actors.Group("jobs"),
+            lambda: raft_actors.faults.connect("jobs"),
+        ],
+    )
+    def test_no_call_reaches_another_store(self, call: Callable[[], object], run: Any) -> None:
+        with testing.memory_store("jobs") as store:
+            with pytest.raises(ConfigError, match=r"not simulated.*sim\.task"):
+                explore(lambda sim: one_put(sim) or run(call), members=1)
+            assert "a" not in store
+
+    def test_a_task_reaches_none_either_and_plain_simulate_keeps_them(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: kv.connect("jobs", timeout_s=None).put("a", 1)))
+
+        with testing.memory_store("jobs") as store:
+            explore(scenario, members=1, runs=1)
+            with raft_actors.simulate(members=1) as sim:
+                scenario(sim)
+                kv.connect("jobs").put("b", 1)
+            assert store.scan() == {"b": 1}
+
+    def test_a_threads_call_fails_the_run_although_its_error_is_swallowed(self) -> None:
+        def scenario(sim: Sim) -> None:
+            (store := sim.connect()).put("a", 1)
+            in_a_thread(lambda: store.put("a", 2))
+
+        with pytest.raises(ConfigError, match=r"another thread.*sim\.task"):
+            explore(scenario, members=1)
+
+    def test_a_thread_may_read_whether_a_lease_is_alive(self) -> None:
+        def scenario(sim: Sim) -> None:
+            lease = sim.connect(timeout_s=None).lease()
+            with ThreadPoolExecutor(1) as pool:
+                assert pool.submit(lambda: lease.alive).result() == lease.alive
+
+        explore(scenario, members=1, runs=1)
 
 
 def restart_a_follower_and_repeat_a_transfer(sim: Sim) -> None:
