@@ -53,7 +53,7 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats:
             lines.append(ONLY_SIMULATED)
         paragraphs.append("\n".join(["The faults:", *lines]))
     paragraphs += _advice(result) if repeats else [DOES_NOT_REPEAT]
-    paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result.trial).rstrip()}")
+    paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result).rstrip()}")
     return "\n\n".join(paragraphs)
 
 
@@ -131,15 +131,17 @@ def _in_words(entry: Entry) -> str:
     return f"at {call.start_s:.10g} s, for {call.length_s:g} s: {what}"
 
 
-def code_of(trial: Trial) -> str:
-    """Returns source that does what `trial.run` does, in the module of the scenario."""
+def code_of(result: TrialResult) -> str:
+    """Returns source that does what `Trial.run` has done, in the module of the scenario."""
+    trial = result.trial
+    seeding = f"import random\nrandom.seed({trial.seed})\n" if result.has_drawn else ""
     body = [f"{_name_of(trial)}(sim)"]
     if 1 < len(trial.faults) <= FAULTS_SHOWN_MAX:
         body[:0] = ["sim.faults.play([", *(f"    {each!r}," for each in trial.faults), "])"]
     elif trial.faults:
         body.insert(0, f"sim.faults.play({list(trial.faults)!r})")
     block = textwrap.indent("\n".join(body), "    ")
-    return f"import raft_actors\nwith raft_actors.simulate({_keywords(trial.arguments)}) as sim:\n{block}\n"
+    return f"import raft_actors\n{seeding}with raft_actors.simulate({_keywords(trial.arguments)}) as sim:\n{block}\n"
 
 
 def code_of_search(calm: Trial, seed: int) -> str:

@@ -58,7 +58,8 @@ def explore(
 
     Args:
         scenario: A plain function that takes a `Simulation`. It injects no faults, but may call `sim.faults.heal()`.
-            It must do the same in the same simulation, so it keeps no state between runs.
+            It must do the same in the same simulation, so it keeps no state between runs. The module `random` is
+            seeded for each run, and restored afterwards.
         runs: How many runs with faults to try, 1 to 99,999.
         seed: A whole number that decides all runs. Two different seeds share no run.
         check_determinism: Whether the first run's commands to a `state_machine` also go through the checks of
@@ -152,12 +153,10 @@ def _counterexample(
                 repeats = _is_same(best, recorded := best.trial.run(record_dir))
                 best = recorded if repeats else found
     except KeyboardInterrupt as interruption:
-        interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best.trial)}")
+        interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best)}")
         raise
     message = message_of(best, number, len(found.trial.faults), repeats=repeats)
-    error = Counterexample(
-        message, code=code_of(best.trial), faults=list(best.trial.faults), runs=number, run=_run_of(best)
-    )
+    error = Counterexample(message, code=code_of(best), faults=list(best.trial.faults), runs=number, run=_run_of(best))
     error.__cause__ = best.error
     return error
 

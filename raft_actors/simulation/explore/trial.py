@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import random
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -56,6 +57,16 @@ class Trial:
 
         Raises `ConfigError` if some of the scenario's code has escaped the simulation, since no fault could hit that.
         """
+        outer_state = random.getstate()
+        try:
+            random.seed(self.seed)
+            seeded_state = random.getstate()
+            result = self._simulate(record_dir)
+            return result._replace(has_drawn=random.getstate() != seeded_state)
+        finally:
+            random.setstate(outer_state)
+
+    def _simulate(self, record_dir: str | None) -> TrialResult:
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
             sim.faults._play_random(self.faults)
@@ -85,6 +96,8 @@ class TrialResult(NamedTuple):
     error: BaseException | None
     """What the `with` block has raised; None if the scenario has passed."""
     member_failure: PeerFailed | None
+    has_drawn: bool = False
+    """Whether the run has used the module `random`."""
 
     @property
     def symptom(self) -> Symptom | None:

@@ -7,6 +7,7 @@ import importlib
 import itertools
 import operator
 import pickle
+import random
 import sys
 import threading
 import time
@@ -117,6 +118,22 @@ class TestFailures:
             assert next(numbers) != 1
 
         assert "does not repeat itself" in str(failure_of(scenario, members=1))
+
+    def test_random_is_seeded_for_each_run_and_in_the_code_and_then_restored(self) -> None:
+        def scenario(sim: Sim) -> None:
+            drawn.append(random.random())
+            idle(sim, 0.1 + drawn[-1])
+            assert not sim.faults.faults()
+
+        drawn, before = list[float](), random.getstate()
+        failure = failure_of(scenario, members=1)
+        assert random.getstate() == before
+        assert "and still does" in str(failure)
+        assert len(set(drawn)) > 1
+        with pytest.raises(AssertionError):
+            exec(failure.code, {"scenario": scenario})
+        random.setstate(before)
+        assert drawn[-1] == drawn[-2]
 
     def test_state_that_outlives_a_run_is_not_taken_for_a_bug(self) -> None:
         seen = []
