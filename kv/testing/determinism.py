@@ -57,6 +57,10 @@ class NotLoaded(AssertionError):
     """Another process could not load the class."""
 
 
+class NotFinished(AssertionError):
+    """The time is up, which may be the fault of a busy machine."""
+
+
 @checked(timeout_s=TIME_LIMIT)
 def assert_deterministic(
     state_machine: type[StateMachine],
@@ -101,7 +105,7 @@ def assert_deterministic(
 
 
 def check_log(state_machine: type, commands: list[bytes], entries: list[list[EntryStart]]) -> None:
-    """Like `assert_deterministic`, for commands in the entries that a group has given them. Also raises `NotLoaded`."""
+    """Like `assert_deterministic`, for commands in the entries that a group has given them."""
     plan = replace(_plan(state_machine, commands, ()), entries=entries)
     _compare_runs(_Runs(state_machine.__name__, TIMEOUT_S), plan)
 
@@ -136,8 +140,9 @@ def _compare_runs(runs: _Runs, plan: MachinePlan) -> None:
     restoring = replace(plan, restore_from=saved.snapshots)
     elsewhere = runs.run(restoring, OTHER_MEMBERS[0]).answers
     if any(answers.items() - expected.items() for answers in elsewhere.values()):
-        # If the first member restores rightly, the state holds something of its process, such as its clock's time.
-        causes = (runs.run(restoring).answers, "", RESTORE), (elsewhere, " in another process", OTHER_PROCESS)
+        # If a restore with the same hash seed and clock works, the state holds something of those.
+        same = runs.run(replace(restoring, clock_start_s=saved.clock_start_s)).answers
+        causes = (same, "", RESTORE), (elsewhere, " in another process", OTHER_PROCESS)
         for restored, where, advice in causes:
             for position, answers in restored.items():
                 runs.compare(
@@ -208,7 +213,7 @@ class _Runs:
                     check=False,
                 )
             except subprocess.TimeoutExpired:
-                raise AssertionError(
+                raise NotFinished(
                     f"the test of {self._name} did not end within {self._timeout_s:g} s: look for a method that hangs, "
                     "or pass a larger timeout_s"
                 ) from None

@@ -6,6 +6,7 @@ import importlib.util
 import os
 import pickle
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -49,6 +50,8 @@ class MachinePlan:
     restore_from: dict[int, bytes] = field(default_factory=dict)
     """By position: a snapshot from which a new instance continues. If empty, one instance applies all commands."""
     clock_offset_s: int = 0
+    clock_start_s: float | None = None
+    """What the clock shows when the process begins, in place of an offset."""
 
 
 @dataclass(slots=True)
@@ -61,6 +64,7 @@ class MachineOutcome:
     """The answers to the queries when they were asked a second time."""
     snapshots: dict[int, bytes] = field(default_factory=dict)
     failure: str | None = None
+    clock_start_s: float = field(default_factory=lambda: time.time())  # noqa: PLW0108 - the shifted function
 
 
 class _Run:
@@ -163,7 +167,7 @@ def main(plan_file: str, outcome_file: str) -> None:
     """Runs a pickled `MachinePlan`, writes the pickled `MachineOutcome`, and ends the process."""
     plan: MachinePlan = pickle.loads(Path(plan_file).read_bytes())
     sys.meta_path.append(_ModuleFinder(plan.module_files))
-    shift_clock(plan.clock_offset_s)
+    shift_clock(plan.clock_offset_s if plan.clock_start_s is None else plan.clock_start_s - time.time())
     run = _Run(plan)
     try:
         run.execute()

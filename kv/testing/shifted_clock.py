@@ -29,7 +29,7 @@ class _TimeFunction:
         return self.__name__
 
 
-def shift_clock(offset_s: int) -> None:
+def shift_clock(offset_s: float) -> None:
     """Call this before the user's modules are imported, because `from time import time` keeps the function."""
     time_ns, gmtime, localtime, ctime = time.time_ns, time.gmtime, time.localtime, time.ctime
     asctime, strftime = time.asctime, time.strftime
@@ -38,7 +38,7 @@ def shift_clock(offset_s: int) -> None:
         return time_ns() / 10**9 + offset_s
 
     functions: dict[str, Callable[..., object]] = {
-        "time_ns": lambda: time_ns() + offset_s * 10**9,
+        "time_ns": lambda: time_ns() + round(offset_s * 10**9),
         "time": now_s,
         "gmtime": lambda seconds=None: gmtime(now_s() if seconds is None else seconds),
         "localtime": lambda seconds=None: localtime(now_s() if seconds is None else seconds),

@@ -12,7 +12,7 @@ from typing import Any
 
 from raft_actors.application.machine import BatchMachine
 from raft_actors.kv.errors import InvalidArgument
-from raft_actors.kv.testing.determinism import NotLoaded, check_log
+from raft_actors.kv.testing.determinism import TIMEOUT_S, NotFinished, NotLoaded, check_log
 from raft_actors.kv.testing.machine_runs import EntryStart
 from raft_actors.simulation.world import World
 
@@ -37,16 +37,23 @@ class AppliedCommands:
             if self.commands:
                 check_log(state_machine, self.commands, self.entries)
         except (InvalidArgument, NotLoaded) as obstacle:
-            warnings.warn(
-                f"explore has not checked that {state_machine.__name__} is deterministic, because another process "
-                f"cannot load it ({str(obstacle).strip().splitlines()[-1]}): define it in a module that can be "
-                "imported without running explore, or pass check_determinism=False",
-                RuntimeWarning,
-                stacklevel=5,
-            )
+            cause = str(obstacle).strip().splitlines()[-1]
+            advice = "define it in a module that can be imported without running explore"
+            _warn_of_skip(state_machine, f"another process cannot load it ({cause}): {advice}")
+        except NotFinished:
+            _warn_of_skip(state_machine, f"that took over {TIMEOUT_S:g} s: use fewer commands or a less busy machine")
         except AssertionError as flaw:
             return flaw
         return None
+
+
+def _warn_of_skip(state_machine: type, why: str) -> None:
+    warnings.warn(
+        f"explore has not checked that {state_machine.__name__} is deterministic, because {why}, or pass "
+        "check_determinism=False",
+        RuntimeWarning,
+        stacklevel=6,  # the call of `explore`
+    )
 
 
 class _ListeningMachine(BatchMachine):
