@@ -3,6 +3,7 @@
 `python docs/examples/crawler.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """
 
+import contextlib
 import time
 from functools import partial
 
@@ -49,7 +50,7 @@ class Worker:
     def run(self) -> None:
         frontier = self.store.queue("frontier")
         while job := frontier.claim(ttl_s=5, timeout_s=600):
-            with job:
+            with contextlib.suppress(kv.ClaimLost), job:  # after a long stall, another worker has the page
                 self.store.transact(partial(finish, self.store, job, fetch(job.value)))
 
 

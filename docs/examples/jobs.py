@@ -1,8 +1,9 @@
-"""A queue of jobs that loses none when a worker dies in the middle of one.
+"""A queue of jobs that loses none, and counts none twice, when a worker dies in the middle of one.
 
 `python docs/examples/jobs.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """
 
+import contextlib
 import os
 
 import ray
@@ -13,13 +14,15 @@ from raft_actors import kv
 @ray.remote(num_cpus=0, max_retries=0)
 def work(name: str, is_doomed: bool) -> None:
     """Do jobs until none came for a while."""
-    with kv.connect(name) as store:
+    with kv.connect(name, timeout_s=60) as store:  # long enough to wait out an outage
         jobs = store.queue("jobs")
         while (job := jobs.claim(ttl_s=5, timeout_s=8)) is not None:
             if is_doomed:
                 os._exit(1)
-            with job:  # done at its end; tried again after a pause if the body raises
-                store.counter("done").add()
+            # If the body raises, the job is tried again. After a long stall, another worker has it already.
+            with contextlib.suppress(kv.ClaimLost), job, store.transaction() as t:
+                t.add(store.counter("done"))
+                t.ack(job)  # together with the count, or a crash between the two would count the job twice
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Engines on one host never pick the same port, and the port of a dead one is free again.
+"""Engines on one host pick different ports, and the port of a dead one is free again.
+
+An engine that stalls or is cut off for longer than its lease counts as dead, and another may get its port. So a real
+engine checks `lease.alive` before it uses the port, and starts afresh once that is False.
 
 `python docs/examples/ports.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """

@@ -3,6 +3,7 @@
 `python docs/examples/singleton.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """
 
+import contextlib
 import time
 
 import ray
@@ -16,14 +17,16 @@ class Candidate:
         self.store = store
 
     def run(self, name: str) -> None:
-        """Wait until this one leads, and do the work of the leader as long as it does."""
+        """Wait until this one leads, and do the work of the leader as long as it does. Then stand again."""
 
         def schedule(term: kv.types.Permit) -> None:
             while term.alive:
                 self.store.put("scheduled by", name, fence=term)  # rejected if another one leads by now
                 time.sleep(0.1)
 
-        self.store.election("scheduler", ttl_s=5).run(schedule)
+        while True:
+            with contextlib.suppress(kv.OperationError):  # a stall or an outage has cost this one its term
+                self.store.election("scheduler", ttl_s=5).run(schedule)
 
 
 if __name__ == "__main__":

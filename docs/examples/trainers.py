@@ -1,5 +1,8 @@
 """Trainers find one another, and form the next group when one of them was replaced.
 
+A round does not survive a fault in its middle. If a trainer dies or is cut off during `join`, some of the calls raise
+an `OperationError`. The driver then has to call `join` on all three again.
+
 `python docs/examples/trainers.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """
 
