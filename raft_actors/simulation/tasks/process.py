@@ -21,6 +21,7 @@ from enum import Enum
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
+from raft_actors.client import futures
 from raft_actors.client.redirection import this_thread
 from raft_actors.client.shared_client import Requester
 from raft_actors.clock import Wakeup
@@ -295,3 +296,11 @@ class TaskProcess:
             self.loop.close()
             self._time.task_threads.pop(threading.get_ident(), None)
             self._end_turn()
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """The callbacks of an ending process find their client closed. A real kill would not have run them."""
+    return not (isinstance(task := this_thread.task, TaskProcess) and task._is_ending)
+
+
+futures.log.addFilter(_is_worth_logging)

@@ -17,8 +17,9 @@ from tests.support.repository.blocks import DOCS, README, TOUR, each_block
 pytestmark = pytest.mark.long
 
 PAGE = DOCS / "guide" / "simulation.md"
-FIRST, LOAD, SETTINGS, WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, BANK, DELAYS = each_block(PAGE, "python")
-*EARLIER_OUTPUTS, LOG_FAILURE, BANK_FAILURE, LAST_OUTPUT = each_block(PAGE, "text")
+FIRST, LOAD, TASK, SETTINGS, *BUGS, DELAYS = each_block(PAGE, "python")
+WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = BUGS
+*EARLIER_OUTPUTS, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE, LAST_OUTPUT = each_block(PAGE, "text")
 
 
 def module_of(code: str) -> dict[str, Any]:
@@ -44,7 +45,7 @@ def test_the_programs_print_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    exec(FIRST + LOAD + SETTINGS + DELAYS, {})
+    exec(FIRST + LOAD + TASK + SETTINGS + DELAYS, {})
     printed = [line.rstrip() for line in capsys.readouterr().out.splitlines()]
     assert printed == "".join([*EARLIER_OUTPUTS, LAST_OUTPUT]).splitlines()
 
@@ -54,16 +55,18 @@ def test_the_programs_print_what_the_page_says(
     [
         ("test_retries", "is logged twice"),
         ("test_lock", "is lost"),
+        ("test_workers", "a job is lost"),
         ("test_bank", "snapshot and restore|^AssertionError"),
     ],
 )
 def test_each_bug_is_found(test: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
+    monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, check_determinism=False), raising=False)
     with pytest.raises(raft_actors.Counterexample, match=f"(?m){said}"):
-        module_of(WRONG_FUNCTIONS + TESTS + BANK)[test]()
+        module_of(WRONG_FUNCTIONS + TESTS + WRONG_WORKER + BANK)[test]()
 
 
-@pytest.mark.parametrize("output", [LOG_FAILURE, BANK_FAILURE], ids=["log", "bank"])
+@pytest.mark.parametrize("output", [LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE], ids=["log", "worker", "bank"])
 def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) -> None:
     """Which faults remain, and whether the page's seed still fails, changes with the timing of any message."""
     faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
@@ -71,8 +74,8 @@ def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) ->
 
 
 def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, runs=5), raising=False)
+    monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False)
     bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
-    module = module_of(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + bank)
-    for test in ("test_retries", "test_lock", "test_bank"):
+    module = module_of(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
+    for test in ("test_retries", "test_lock", "test_workers", "test_bank"):
         module[test]()

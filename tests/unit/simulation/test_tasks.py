@@ -268,6 +268,15 @@ class TestFaults:
         with pytest.raises(ConfigError, match="Only a simulation can hit a worker"):
             Faults("jobs", None).play(faults)  # type: ignore[arg-type]
 
+    def test_a_killed_task_logs_nothing_at_the_end(self, caplog: pytest.LogCaptureFixture) -> None:
+        def worker() -> None:
+            store = kv.connect()
+            store.submit_put("a", 1).add_done_callback(lambda _: store.get("a"))
+
+        with raft_actors.simulate(members=1) as sim:
+            sim.gather(sim.task(worker))
+        assert not caplog.records
+
     def test_cancelling_kills_permanently(self, sim: Sim) -> None:
         task = sim.task(blocking, trace := [])
         sim.sleep(1)
