@@ -510,6 +510,8 @@ class HeldLease:
     def mark_ended(self) -> None:
         """Ends the lease here and stops renewing it. The store has ended it, or will."""
         self._reached.add(Phase.ENDED)
+        if self.leases.calls.runtime.is_simulated and ref(self) in _unsettled:
+            self.leases.kept_for_closing.add(self)
         self.renewer.drop(self)
         if (on_end := self.on_end) is not None:
             on_end()
@@ -546,6 +548,7 @@ class HeldLease:
     def mark_settled(self) -> None:
         """Records that nothing is left to release, so that a closing client skips this lease."""
         _unsettled.discard(ref(self))
+        self.leases.kept_for_closing.discard(self)
 
     def loss(self) -> LeaseEnded | None:
         """Returns the error to raise at the end of the block; None if the lease is valid or was released in time."""
@@ -604,6 +607,9 @@ class Leases:
         self.requests: Final = calls.requests
         self.is_ending = False
         """Whether all leases are being released, because the client is closing or the process is exiting."""
+        self.kept_for_closing: Final[set[HeldLease]] = set()
+        """In a simulation: the ended leases that `end_all` would release. The seed does not decide when garbage is
+        collected, so with weak references alone, two equal runs could close at different times."""
         self._label = label
 
     def grant(self, ttl_s: float) -> Request[int]:

@@ -74,7 +74,9 @@ def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) ->
 
 
 def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False)
+    monkeypatch.setattr(
+        raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False
+    )
     bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
     module = module_of(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
     for test in ("test_retries", "test_lock", "test_workers", "test_bank"):

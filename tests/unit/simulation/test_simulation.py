@@ -88,6 +88,19 @@ assert not ray.is_initialized()
         printed = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment, text=True)
         assert printed.strip() == first
 
+    def test_the_moment_of_closing_does_not_depend_on_the_garbage_collector(self) -> None:
+        def closed_s(is_collected: bool) -> float:
+            with raft_actors.simulate(members=1) as sim:
+                store = sim.connect()
+                kept = [store.lease()]  # as by the traceback of a caught error
+                store.end_lease(kept[0].id)
+                sim.sleep(6)
+                if is_collected:
+                    kept.clear()
+            return sim.now_s
+
+        assert closed_s(True) == closed_s(False)
+
     @pytest.mark.parametrize("kind", ["tasks", "futures"])
     def test_the_sets_of_asyncio_wait_have_one_order(self, kind: str) -> None:
         kept = []  # so that each run's objects have other addresses
