@@ -615,7 +615,7 @@ class Simulation(Generic[C]):
         if self._world.has_user_class:
             self._time.timeline.after(0, None, self._injector.close)
             in_restore = self._time.play_after_close(partial(has_compared_states, self._world), COMPARE_S)
-        in_tasks = [error for process in processes for error in process.errors]
+        in_tasks: list[BaseException] = [error for process in processes for error in process.errors]
         errors = [*loop.take_errors(), *in_tasks, in_restore, member_failure(self._world), unwritten]
         return [error for error in errors if error is not None]
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raft_actors.checks import checked, plain
 from raft_actors.cluster.caller.arguments import record_root
@@ -24,9 +24,6 @@ from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
-
-if TYPE_CHECKING:
-    from raft_actors.analysis.run import Run
 
 
 @checked()
@@ -161,7 +158,8 @@ def _counterexample(
     return error
 
 
-def _run_of(result: TrialResult) -> Run | None:
+def _run_of(result: TrialResult) -> Any:
+    """Returns the recorded run, or None without pandas."""
     with suppress(ImportError):
         return result.sim.run
     return None

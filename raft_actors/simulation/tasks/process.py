@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
 from raft_actors.client import futures
@@ -38,8 +39,10 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-TURN_S: Final = 10.0
-"""Real seconds after which a turn gets a warning."""
+HELD_S: Final = 10.0
+"""Real seconds that a process may hold the simulation up before it gets a warning."""
+QUICK_TURN_S: Final = 0.05
+"""So many real seconds of each turn do not count."""
 INTERRUPTED_TURN_S: Final = 1.0
 """Real seconds that Ctrl-C waits for the end of a turn."""
 UNWINDS_MAX: Final = 100
@@ -86,6 +89,7 @@ class TaskProcess:
         self._is_paused = False
         self._events: deque[Callable[[], object]] = deque()
         """The events that are due."""
+        self._held_s = 0.0
         self._has_turn = False
         self._turn_began, self._turn_ended = Wakeup(), Wakeup()
         self._unwind_count = 0
@@ -205,21 +209,28 @@ class TaskProcess:
             replacements.install(self)
             self._has_turn = True
             self._turn_began.wake()
-            if not self._turn_ends_within(TURN_S):
-                log.warning(
-                    "the task %r has held the simulation up for %g real seconds, and is now %s: only one task runs at "
-                    "a time, so it must wait only for the store, in time.sleep or in asyncio. Call time.sleep through "
-                    "its module, not after `from time import sleep`, and poll in place of a shared threading.Event",
-                    *(self.label, TURN_S, self.describe_wait()),
-                )
-                if self.is_alive:  # it may be at a breakpoint. A `finally` block at the end is not worth waiting for.
-                    self._turn_ends_within(None)
+            if not self._turn_ends_within(QUICK_TURN_S):
+                self._await_slow_turn()
         except BaseException:  # Ctrl-C, which only this thread gets
             self.kill()
             self._turn_ends_within(INTERRUPTED_TURN_S)
             raise
         finally:
             replacements.uninstall(self)
+
+    def _await_slow_turn(self) -> None:
+        """Slow turns add up, so that a loop of short real sleeps gets its warning too."""
+        began_s = monotonic()
+        if self._held_s < HELD_S and not self._turn_ends_within(HELD_S - self._held_s):
+            log.warning(
+                "the task %r has held the simulation up for %g real seconds, and is now %s: only one task runs at a "
+                "time, so it must wait only for the store, in time.sleep or in asyncio. Call time.sleep through its "
+                "module, not after `from time import sleep`, and poll in place of a shared threading.Event",
+                *(self.label, HELD_S, self.describe_wait()),
+            )
+        # A running task may be at a breakpoint. A `finally` block at the end is not worth a long wait.
+        self._turn_ends_within(INTERRUPTED_TURN_S if self._is_ending else None)
+        self._held_s += monotonic() - began_s
 
     def _turn_ends_within(self, timeout_s: float | None) -> bool:
         while self._has_turn and self._turn_ended.wait(timeout_s):
@@ -245,7 +256,8 @@ class TaskProcess:
                     self.errors.append(error)
         with suppress(BaseException):
             cpython.outside_loop(self.loop.unwind)
-        self._close()
+        if self._phase is _Phase.UNWINDING:
+            self._close()
 
     def _handle_events(self, done: Callable[[], object] | None, timeouts: list[None]) -> bool:
         while not timeouts:
@@ -291,6 +303,7 @@ class TaskProcess:
         try:
             while self._clients:
                 requester_of(self._clients.pop()).close()
+            self.wait_until(None, None)  # the unwinding may have begun to close a client
         finally:
             self.loop.take_errors()  # the unwinding has caused them
             self.loop.close()

@@ -87,6 +87,8 @@ class Task:
         return value
 
     def _main(self, process: TaskProcess) -> None:
+        if not process.is_alive:  # it was killed before its first turn
+            return
         value, error = None, None
         try:
             value = self._call(process)
@@ -134,7 +136,7 @@ def _copier(argument: Any) -> Callable[[TaskProcess], Any]:
                 return partial(group, consistency=argument._consistency)
             return lambda process: group(process, consistency=argument._consistency).aio
         case AsyncClient() | Handle() | Election() | AsyncElection():
-            make, parts, *states = argument.__reduce__()
+            make, parts, *states = cast("tuple[Any, ...]", argument.__reduce__())
             return partial(_rebuild, make, [_copier(part) for part in parts], states)
         case _:
             return lambda _: argument

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import itertools
+import json
 import operator
 import pickle
 import random
@@ -28,7 +29,6 @@ from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.exploring import count_repeated
 from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
-from tests.support.simulation.published_bugs import PUBLISHED
 
 pytestmark = pytest.mark.long
 
@@ -248,17 +248,32 @@ class TestAiming:
         assert [each[2:] for each in failure_of(scenario, members=1).faults] == [("kill", "task-1")]
 
 
-class Ledger(CorrectBank):
-    """A command may name an earlier entry by its index, and a query shows the clock. Both are right."""
+def new_ledger(*, is_stamped: bool) -> type:
+    """A local class is sent to the other processes by value, so they need not import this module, which is slow."""
 
-    def apply(self, index: int, command: bytes) -> bytes:
-        if command:
-            self.done.remove(command.decode())
-        self.done.append(str(index))
-        return b"%d" % index
+    class Ledger:
+        """A command may name an earlier entry by its index, and a query shows the clock. Both are right."""
 
-    def query(self, request: bytes) -> bytes:
-        return b"%f" % time.time()
+        def __init__(self) -> None:
+            self.opened: list[list[float]] = []
+
+        def apply(self, index: int, command: bytes) -> bytes:
+            now_s = time.time() if is_stamped else 0  # the bug
+            if not command:
+                self.opened.append([index, now_s])
+                return b"%d" % index
+            return b"late" if now_s > dict(self.opened)[int(command)] + 60 else b"in time"  # type: ignore[arg-type]
+
+        def query(self, request: bytes) -> bytes:
+            return b"%f" % time.time()
+
+        def snapshot(self) -> Iterator[bytes]:
+            yield json.dumps(self.opened).encode()
+
+        def restore(self, chunks: Iterator[memoryview]) -> None:
+            self.opened = json.loads(b"".join(chunks))
+
+    return Ledger
 
 
 def name_earlier_entries(sim: Sim) -> None:
@@ -274,15 +289,14 @@ def submit_one(sim: Sim) -> None:
 
 class TestDeterminism:
     def test_a_clock_in_apply_is_found_and_restore_is_not_blamed(self) -> None:
-        program = PUBLISHED["clock in apply"].wrong
-        failure = failure_of(program.scenario, state_machine=program.state_machine, members=1, seed=3)
+        failure = failure_of(name_earlier_entries, state_machine=new_ledger(is_stamped=True), members=1, seed=3)
         assert (failure.runs, failure.faults) == (0, [])
         assert "let the caller put times" in str(failure)
         assert "Make snapshot()" not in str(failure)
-        assert failure.code.endswith("explore(scenario, runs=1, seed=3, state_machine=Tokens, members=1)\n")
+        assert failure.code.endswith("explore(name_earlier_entries, runs=1, seed=3, state_machine=Ledger, members=1)\n")
 
     def test_the_commands_keep_their_indexes_and_no_query_is_asked(self) -> None:
-        explore(name_earlier_entries, state_machine=Ledger, members=1, runs=1)
+        explore(name_earlier_entries, state_machine=new_ledger(is_stamped=False), members=1, runs=1)
 
     def test_a_class_that_needs_a_patch_fails_with_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Fragile, "apply", CorrectBank.apply)

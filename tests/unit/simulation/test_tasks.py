@@ -231,16 +231,17 @@ class TestFaults:
         with pytest.raises(kv.LeaseEnded):
             sim.gather(task)
 
-    @pytest.mark.parametrize("is_async", [False, True])
-    def test_a_write_in_flight_has_a_row_so_the_run_gets_its_verdict(self, is_async: bool) -> None:
-        def worker(given: Any) -> Any:
-            kv.connect().put("session", "open")
+    @pytest.mark.parametrize("how", ["blocking", "async", "in a with block"])
+    def test_a_write_in_flight_has_a_row_so_the_run_gets_its_verdict(self, how: str) -> None:
+        def worker(own: kv.Client) -> Any:
+            own.put("session", "open")
             time.sleep(1)
-            return given.put("a", 1)
+            with own if how == "in a with block" else contextlib.nullcontext():
+                return (own.aio if how == "async" else own).put("a", 1)
 
         with raft_actors.simulate(members=1) as sim:
             store = sim.connect()
-            sim.task(worker, store.aio if is_async else store, label="ann")
+            sim.task(worker, store, label="ann")
             sim.sleep(0.5)
             sim.faults.drop(reply=1, dst="ann")
             sim.sleep(1)
@@ -277,6 +278,11 @@ class TestFaults:
             sim.gather(sim.task(worker))
         assert not caplog.records
 
+    def test_a_task_that_has_not_begun_does_not_begin_at_the_end(self) -> None:
+        with raft_actors.simulate(members=1) as sim:
+            sim.task(blocking, trace := [])
+        assert not trace
+
     def test_cancelling_kills_permanently(self, sim: Sim) -> None:
         task = sim.task(blocking, trace := [])
         sim.sleep(1)
@@ -299,18 +305,20 @@ class TestFaults:
 
 
 class TestMistakes:
+    @pytest.mark.parametrize("between", [int, lambda: time.sleep(1)], ids=["in one turn", "in many"])
     def test_a_real_wait_gets_a_warning_with_its_line(
-        self, sim: Sim, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+        self, sim: Sim, between: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         def worker() -> None:
-            while "in worker" not in caplog.text:
-                sleep(0.01)
+            time.sleep(1)  # on a busy machine, the thread may have been slow to start
+            while not caplog.records:
+                sleep(0.1)
+                between()
 
         task = sim.task(worker, label="ann")
-        monkeypatch.setattr(process, "TURN_S", 0.3)
-        monkeypatch.setattr(process.TaskProcess, "_turn_ends_within", _once_in(worker))
+        sim.sleep(0.5)
+        monkeypatch.setattr(process, "HELD_S", sim._tasks["ann"].process._held_s + 0.2)
         sim.gather(task)
-        monkeypatch.undo()
         assert "the task 'ann' has held the simulation up" in caplog.text
         assert f"{__file__}:" in caplog.text
 
@@ -375,15 +383,3 @@ class TestMistakes:
     def test_each_says_what_to_do(self, sim: Sim, mistake: Any, error: type[Exception], said: str) -> None:
         with pytest.raises(error, match=said):
             mistake(sim)
-
-
-def _once_in(function: Callable[[], None]) -> Callable[[Any, float | None], bool]:
-    """On a busy machine, a thread may need longer than the test's `TURN_S` to reach the function."""
-    ends_within = process.TaskProcess._turn_ends_within
-
-    def wait(task: process.TaskProcess, timeout_s: float | None) -> bool:
-        while not (has_ended := ends_within(task, timeout_s)) and function.__name__ not in task.describe_wait():
-            pass
-        return has_ended
-
-    return wait
