@@ -17,7 +17,7 @@ from raft_actors.errors import ConfigError
 C = TypeVar("C")
 
 
-class SimulatedTask(Protocol):
+class RedirectingTask(Protocol):
     """What `connect` and `start` need of the task that calls them."""
 
     def connect(self, kind: type[C], **options: Any) -> C:
@@ -25,7 +25,7 @@ class SimulatedTask(Protocol):
 
 
 class _ThisThread(threading.local):
-    task: SimulatedTask | None = None
+    task: RedirectingTask | None = None
 
 
 this_thread: Final = _ThisThread()

@@ -40,7 +40,7 @@ from raft_actors.recording.schema import Row
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.observer import ProcessKind
-from raft_actors.simulation.tasks.task import Task
+from raft_actors.simulation.tasks.task import SimulatedTask
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import Caller, VirtualTime
 from raft_actors.simulation.world import World
@@ -68,7 +68,7 @@ class SimulatedInjector:
         time: VirtualTime,
         now_ns: Callable[[], int],
         labels: Collection[str],
-        tasks: Mapping[Node, Task],
+        tasks: Mapping[Node, SimulatedTask],
     ) -> None:
         self._world = world
         self._time = time
@@ -240,7 +240,9 @@ def _stopping_afterwards(task: Caller, call: Callable[[], Any]) -> Callable[[], 
 class SimulatedProcessFaults:
     """Kills, pauses and slows processes. The public methods are those of `ProcessFaults`."""
 
-    def __init__(self, world: World, log: FaultLog, now_ns: Callable[[], int], tasks: Mapping[Node, Task]) -> None:
+    def __init__(
+        self, world: World, log: FaultLog, now_ns: Callable[[], int], tasks: Mapping[Node, SimulatedTask]
+    ) -> None:
         self._world = world
         self._tasks = tasks
         self._timeline = world.timeline
@@ -354,10 +356,11 @@ class SimulatedProcessFaults:
         is_due = name in self._restart_us and self._restart_us[name] <= self._timeline.now_us
         if is_due and name not in self._stopped and member_of_node(name) not in self._lasting.down:
             del self._restart_us[name]
-            if isinstance(host := self._host(name), Task):
-                host.restart()
+            if name in self._tasks:
+                self._tasks[name].restart()
             else:
-                (host.start_peer if _kind(name) == "peer" else host.start_server)()
+                member = self._world.members[MemberId(member_number(name))]
+                (member.start_peer if _kind(name) == "peer" else member.start_server)()
 
     def _names(self, node: Node, only: str | None) -> list[Node]:
         return process_names(node, only, has_tasks=node in self._tasks)
@@ -367,12 +370,12 @@ class SimulatedProcessFaults:
             raise FaultFailed(f"the task {node!r} has ended, so nothing was injected: hit it earlier")
         return self._names(node, only)
 
-    def _host(self, node: Node) -> SimulatedMember | Task:
+    def _host(self, node: Node) -> SimulatedMember | SimulatedTask:
         """Returns the member or the task to which a process belongs."""
         return self._tasks.get(node) or self._world.members[MemberId(member_number(node))]
 
     def _is_running(self, name: Node) -> bool:
-        if isinstance(host := self._host(name), Task):
+        if isinstance(host := self._host(name), SimulatedTask):
             return host.process.is_alive
         return (host.peer if _kind(name) == "peer" else host.application) is not None
 

@@ -18,6 +18,7 @@ from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.checks import DURATION, checked, number, plain
 from raft_actors.client.operation_rows import EARLY_S_MAX, unchecked_due_at
+from raft_actors.client.redirection import this_thread
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import limit_s
 from raft_actors.cluster.caller.arguments import record_root
@@ -43,7 +44,7 @@ from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.recording import SimulationRecorder
 from raft_actors.simulation.tasks.process import TaskProcess
-from raft_actors.simulation.tasks.task import Task, plain_function
+from raft_actors.simulation.tasks.task import SimulatedTask, plain_function
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
 from raft_actors.simulation.world import World
@@ -240,7 +241,7 @@ class Simulation(Generic[C]):
         self._runtime = self._new_runtime(0)
         """The runtime of the experiment itself, which is no client."""
         self._recorder = recorder
-        self._tasks: dict[Node, Task] = {}
+        self._tasks: dict[Node, SimulatedTask] = {}
         self._task_runtimes: dict[TaskProcess, SimulatedRuntime] = {}
         self._time.describe_tasks = self._describe_tasks
         self._injector = SimulatedInjector(world, self._time, recorder.now_ns, recorder.clients, self._tasks)
@@ -316,7 +317,7 @@ class Simulation(Generic[C]):
         """
         self._time.require_usable()
         options: dict[str, Any] = {"timeout_s": timeout_s, "consistency": consistency, "allow_pickle": allow_pickle}
-        if (process := self._time.calling_task) is not None:
+        if (process := this_thread.task) is not None and self._time.calling_task is not None:
             return cast("C", process.connect(self._client_class, **options))
         process_id = len(self._clients) + 1
         label = f"client-{process_id}" if label is None else label
@@ -369,7 +370,9 @@ class Simulation(Generic[C]):
         self._time.require_usable()
         label = f"task-{len(self._tasks) + 1}" if label is None else plain(label)
         self._check_task_label(label)
-        task = self._tasks[label] = Task(self._time, label, plain_function(function), arguments, self._connect_in_task)
+        task = self._tasks[label] = SimulatedTask(
+            self._time, label, plain_function(function), arguments, self._connect_in_task
+        )
         self._recorder.clients[label] = None
         result = self.spawn(task.result())
         result.add_done_callback(lambda _: task.cancel())

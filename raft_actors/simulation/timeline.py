@@ -17,7 +17,7 @@ BEGAN_US: Final = 1_800_000_000 * SECOND_US
 """What the wall clock shows when a timeline begins, in microseconds since 1970."""
 
 
-class Scheduler(Protocol):
+class ProcessTimeline(Protocol):
     """The timeline, as one process of the user's sees it."""
 
     @property

@@ -15,21 +15,18 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 from raft_actors.errors import TimeLimitReached, UnsupportedEnvironment
 from raft_actors.kv import cpython
 from raft_actors.simulation.event_loop import SimulatedLoop, to_us
-from raft_actors.simulation.timeline import Act, EventTimeline, Scheduler
-
-if TYPE_CHECKING:
-    from raft_actors.simulation.tasks.process import TaskProcess
+from raft_actors.simulation.timeline import Act, EventTimeline, ProcessTimeline
 
 NAMED_WAITS_MAX: Final = 10
 """The most coroutines whose lines `TimeLimitReached` names."""
 
 
-class Caller(Scheduler, Protocol):
+class Caller(ProcessTimeline, Protocol):
     """Where a simulated client runs: in the program that created the simulation, or in a process of a task."""
 
     loop: SimulatedLoop
@@ -52,7 +49,7 @@ class VirtualTime:
         self.loop = SimulatedLoop(self, self.require_thread)  # type: ignore[abstract]  # it has no sockets
         self._limit_s = limit_s
         self._thread_id = threading.get_ident()
-        self.task_threads: dict[int, TaskProcess] = {}
+        self.task_threads: dict[int, Caller] = {}
         """The tasks' processes, by the ids of their threads."""
         self.describe_tasks: Callable[[], list[str]] = list
         """Returns a sentence for each task that has not ended."""
@@ -74,7 +71,7 @@ class VirtualTime:
         return self.timeline.now_us
 
     @property
-    def calling_task(self) -> TaskProcess | None:
+    def calling_task(self) -> Caller | None:
         return self.task_threads.get(threading.get_ident())
 
     def after(self, delay_us: int, act: Act, *arguments: Any) -> None:

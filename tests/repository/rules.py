@@ -147,6 +147,7 @@ BANS = (
         names=("random.*",),
         but=("random.Random", "random.SystemRandom"),
         instead="the global generator cannot be seeded for one test: pass a random.Random in",
+        allowed_in=("*/simulation/explore/trial.py",),  # it seeds the generator for the user's code, and draws nothing
     ),
     Ban(
         names=("threading.*", "asyncio.*", "concurrent.*", "socket.*", "subprocess.*", "multiprocessing.*"),

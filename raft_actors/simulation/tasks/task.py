@@ -32,7 +32,7 @@ def plain_function(function: Any) -> Callable[..., Any]:
     return cast("Callable[..., Any]", plain)
 
 
-class Task:
+class SimulatedTask:
     """Starts the function at once. `connect` is that of `TaskProcess`."""
 
     def __init__(
