@@ -51,7 +51,7 @@ class MachinePlan:
     """By position: a snapshot from which a new instance continues. If empty, one instance applies all commands."""
     clock_offset_s: int = 0
     clock_start_s: float | None = None
-    """What the clock shows when the process begins, in place of an offset."""
+    """What the clock shows once the class is loaded, however long its imports take."""
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ class MachineOutcome:
     """The answers to the queries when they were asked a second time."""
     snapshots: dict[int, bytes] = field(default_factory=dict)
     failure: str | None = None
-    clock_start_s: float = field(default_factory=lambda: time.time())  # noqa: PLW0108 - the shifted function
+    clock_start_s: float = 0.0
 
 
 class _Run:
@@ -74,8 +74,11 @@ class _Run:
         self.outcome = MachineOutcome()
         self.step = LOADING
 
-    def execute(self) -> None:
+    def execute(self, set_clock: Callable[[float], None]) -> None:
         source = pickle.loads(self._plan.pickled_class)
+        if self._plan.clock_start_s is not None:
+            set_clock(self._plan.clock_start_s)
+        self.outcome.clock_start_s = time.time()
         # The fullest snapshot comes first. Otherwise earlier instances could refill a global that the snapshot lacks.
         for position in sorted(self._plan.restore_from, reverse=True) or [0]:
             # As in a member, the instance is created and restored in one thread, and used in another.
@@ -167,10 +170,10 @@ def main(plan_file: str, outcome_file: str) -> None:
     """Runs a pickled `MachinePlan`, writes the pickled `MachineOutcome`, and ends the process."""
     plan: MachinePlan = pickle.loads(Path(plan_file).read_bytes())
     sys.meta_path.append(_ModuleFinder(plan.module_files))
-    shift_clock(plan.clock_offset_s if plan.clock_start_s is None else plan.clock_start_s - time.time())
+    set_clock = shift_clock(plan.clock_offset_s)
     run = _Run(plan)
     try:
-        run.execute()
+        run.execute(set_clock)
     except BaseException:
         run.outcome.failure = f"{run.step} raised an exception:\n{traceback.format_exc()}"
     Path(outcome_file).write_bytes(pickle.dumps(run.outcome))

@@ -29,13 +29,20 @@ class _TimeFunction:
         return self.__name__
 
 
-def shift_clock(offset_s: float) -> None:
-    """Call this before the user's modules are imported, because `from time import time` keeps the function."""
+def shift_clock(offset_s: float) -> Callable[[float], None]:
+    """Call this before the user's modules are imported, because `from time import time` keeps the function.
+
+    Returns a function that sets the clock to a given time.
+    """
     time_ns, gmtime, localtime, ctime = time.time_ns, time.gmtime, time.localtime, time.ctime
     asctime, strftime = time.asctime, time.strftime
 
     def now_s() -> float:
         return time_ns() / 10**9 + offset_s
+
+    def set_clock(time_s: float) -> None:
+        nonlocal offset_s
+        offset_s += time_s - now_s()
 
     functions: dict[str, Callable[..., object]] = {
         "time_ns": lambda: time_ns() + round(offset_s * 10**9),
@@ -61,3 +68,4 @@ def shift_clock(offset_s: float) -> None:
     set_builtin_attribute(datetime, "now", classmethod(now))
     set_builtin_attribute(datetime, "utcnow", classmethod(utcnow))
     set_builtin_attribute(date, "today", classmethod(today))
+    return set_clock
