@@ -6,6 +6,7 @@ import importlib.util
 import os
 import pickle
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft_actors.application.machine import BatchMachine, create_machine
 from raft_actors.kv.testing.shifted_clock import shift_clock
@@ -23,8 +24,14 @@ T = TypeVar("T")
 Answers: TypeAlias = dict[str, bytes | str]
 """By the description of a call: its result, or the class of the exception that a query raised."""
 
-ENTRY_MS: Final = 1000
-"""The log time between two commands."""
+LOADING: Final = "loading the class"
+
+
+class EntryStart(NamedTuple):
+    """The arguments of a state machine's `begin_entry`."""
+
+    log_index: int
+    stamp_ms: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +41,8 @@ class MachinePlan:
     pickled_class: bytes
     module_files: dict[str, str | None]
     commands: list[bytes]
+    entries: list[list[EntryStart]]
+    """By position: the log entries that begin before the next command. None does if it shares the entry before."""
     queries: list[bytes]
     queries_between: bool = True
     """Whether the queries are asked at every position, or only at the end."""
@@ -41,8 +50,8 @@ class MachinePlan:
     restore_from: dict[int, bytes] = field(default_factory=dict)
     """By position: a snapshot from which a new instance continues. If empty, one instance applies all commands."""
     clock_offset_s: int = 0
-    in_one_entry: bool = False
-    """Whether all commands share one log entry, and so one index."""
+    clock_start_s: float | None = None
+    """What the clock shows once the class is loaded, however long its imports take."""
 
 
 @dataclass(slots=True)
@@ -55,6 +64,7 @@ class MachineOutcome:
     """The answers to the queries when they were asked a second time."""
     snapshots: dict[int, bytes] = field(default_factory=dict)
     failure: str | None = None
+    clock_start_s: float = 0.0
 
 
 class _Run:
@@ -62,10 +72,13 @@ class _Run:
         self._plan = plan
         self._other_thread = ThreadPoolExecutor(1)
         self.outcome = MachineOutcome()
-        self.step = "loading the class"
+        self.step = LOADING
 
-    def execute(self) -> None:
+    def execute(self, set_clock: Callable[[float], None]) -> None:
         source = pickle.loads(self._plan.pickled_class)
+        if self._plan.clock_start_s is not None:
+            set_clock(self._plan.clock_start_s)
+        self.outcome.clock_start_s = time.time()
         # The fullest snapshot comes first. Otherwise earlier instances could refill a global that the snapshot lacks.
         for position in sorted(self._plan.restore_from, reverse=True) or [0]:
             # As in a member, the instance is created and restored in one thread, and used in another.
@@ -91,10 +104,10 @@ class _Run:
             head = self._call(snapshot_step, b"".join, islice(fragments, 1))
             if not is_end:
                 step = f"commands[{position}] = {plan.commands[position]!r:.80}"
-                if plan.in_one_entry and position > first:
+                if not plan.entries[position]:
                     step += " (commands can share an index, as here: for a unique id, keep a counter in the state)"
-                else:
-                    self._call(step, batches.begin_entry, position + 1, (position + 1) * ENTRY_MS)
+                for entry in plan.entries[position]:
+                    self._call(step, batches.begin_entry, *entry)
                 answers[step] = self._call(step, _apply, batches, plan.commands[position])
             if position in plan.snapshot_at:
                 self.outcome.snapshots[position] = head + self._call(snapshot_step, b"".join, fragments)
@@ -157,10 +170,10 @@ def main(plan_file: str, outcome_file: str) -> None:
     """Runs a pickled `MachinePlan`, writes the pickled `MachineOutcome`, and ends the process."""
     plan: MachinePlan = pickle.loads(Path(plan_file).read_bytes())
     sys.meta_path.append(_ModuleFinder(plan.module_files))
-    shift_clock(plan.clock_offset_s)
+    set_clock = shift_clock(plan.clock_offset_s)
     run = _Run(plan)
     try:
-        run.execute()
+        run.execute(set_clock)
     except BaseException:
         run.outcome.failure = f"{run.step} raised an exception:\n{traceback.format_exc()}"
     Path(outcome_file).write_bytes(pickle.dumps(run.outcome))

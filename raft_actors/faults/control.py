@@ -21,6 +21,7 @@ from ray.exceptions import RayError
 from raft_actors._exports import warn_of_old_name
 from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
+from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import limit_s
 from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.closing import Closing
@@ -101,7 +102,7 @@ class Faults(RuleBuilder[str | None], Closing):
 
     `Simulation.faults` is such a handle too. There, a fault takes effect at once and all times are virtual. The faults
     that need files, actors or machines raise an error: remove_actor, fail_disk, fill_object_store, wipe, damage and
-    kill_node.
+    kill_node. But only there do kill, pause and slow also take the label of a task (`Simulation.task`).
 
     Example:
         store = kv.start("jobs", faults=True)
@@ -438,11 +439,11 @@ class Faults(RuleBuilder[str | None], Closing):
         Raises:
             ConfigError: An entry is invalid, or more than 10,000 faults would wait. Nothing is played.
         """
-        self._ask("play", read_list(faults))
+        self._ask("play", read_list(faults, has_tasks=self._runtime.is_simulated))
 
     def _play_random(self, faults: Sequence[Sequence[Any]]) -> None:
         """Plays a list of random_lists.py. Its entries may miss, so it causes no warning, and `check` ignores it."""
-        self._ask("play", read_list(faults), True)
+        self._ask("play", read_list(faults, has_tasks=self._runtime.is_simulated), True)
 
     # -- the run ------------------------------------------------------------------------------------------------------
 
@@ -560,6 +561,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    reject_real_store("faults.connect")
     timeout_s = limit_s(timeout_s)
     with head_timeout(timeout_s):
         return _connect(check_group(name), seed, timeout_s)

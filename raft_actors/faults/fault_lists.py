@@ -93,7 +93,8 @@ class ListedFault:
 class _Translator(RuleBuilder[ListedFault]):
     """Has the methods of `Faults` that a list may name. Each returns what its namesake would ask of the injector."""
 
-    def __init__(self, call: NamedEntry) -> None:
+    def __init__(self, call: NamedEntry, has_tasks: bool) -> None:
+        self._has_tasks = has_tasks
         start_s, length_s = DURATION("start", call.start_s), DURATION("length", call.length_s)
         self._fault = ListedFault(start_s=start_s, length_s=length_s, method=call.method)
 
@@ -121,7 +122,7 @@ class _Translator(RuleBuilder[ListedFault]):
         for node in targets:
             if node not in ROLES:
                 check_node(node)
-            process_names(_ANY_MEMBERS.get(node, node), only)
+            process_names(_ANY_MEMBERS.get(node, node), only, has_tasks=self._has_tasks)
         return replace(self._fault, action=action, nodes=targets, arguments=arguments)
 
 
@@ -129,25 +130,25 @@ METHODS: Final = tuple(name for name in dir(_Translator) if not name.startswith(
 """The faults that a simulation has too, and that can end by themselves."""
 
 
-def read_list(entries: Iterable[Sequence[Any]]) -> list[ListedFault]:
-    """Raises `ConfigError` for an entry that no store would accept."""
+def read_list(entries: Iterable[Sequence[Any]], *, has_tasks: bool = False) -> list[ListedFault]:
+    """Raises `ConfigError` for an entry that no store would accept. `has_tasks`: the list is for a simulation."""
     if isinstance(entries, str | Mapping) or not isinstance(entries, Iterable):
         raise ConfigError(f"faults must be a list: write [{EXAMPLE}]")
     faults = []
     for position, entry in enumerate(entries):
         try:
-            faults.append(_read_entry(entry))
+            faults.append(_read_entry(entry, has_tasks))
         except (TypeError, ValueError, FaultFailed) as invalid:
             cause = str(invalid).removeprefix(f"{_Translator.__name__}.").removeprefix(f"{RuleBuilder.__name__}.")
             raise ConfigError(f"faults[{position}] is invalid, so nothing is played: {cause}") from None
     return faults
 
 
-def _read_entry(entry: Sequence[Any]) -> ListedFault:
+def _read_entry(entry: Sequence[Any], has_tasks: bool) -> ListedFault:
     call = NamedEntry.of(entry)
     if call.method not in METHODS:
         raise ValueError(f"a list cannot have {call.method!r}: use one of {', '.join(METHODS)}")
-    fault: ListedFault = getattr(_Translator(call), call.method)(*call.arguments, **call.keywords)
+    fault: ListedFault = getattr(_Translator(call, has_tasks), call.method)(*call.arguments, **call.keywords)
     if not (fault.rules or fault.nodes):
         raise ValueError(f"{call.method} injects nothing with these arguments: pass others, or leave the entry out")
     return fault

@@ -150,9 +150,9 @@ class Fault:
         return self.continues or self.fault_id
 
     @property
-    def member(self) -> int:
-        """The member whose processes a kill, a pause or a slow phase has hit."""
-        return int(self.target.removeprefix("s"))
+    def member(self) -> Node:
+        """The member whose processes a kill, a pause or a slow phase has hit. In a simulation it may be a task."""
+        return int(self.target) if self.target.isdecimal() else member_of_node(self.target)
 
     def row(self) -> dict[str, object]:
         params = {**self.params, "took_effect": self.took_effect}

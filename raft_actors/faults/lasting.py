@@ -63,8 +63,8 @@ class LastingFaults(Generic[Process]):
         self._log = log
         self.active: dict[tuple[str, Node], ActiveFault[Process]] = {}
         """By subject and process, such as ("run", "s0")."""
-        self.down: dict[int, Fault] = {}
-        """By member: the kill with `stay_down` that keeps the member down."""
+        self.down: dict[Node, Fault] = {}
+        """By member or simulated task: the kill with `stay_down` that keeps it down."""
         self._played: dict[Node, dict[str, ActiveFault[Process]]] = {}
         """By process and `Fault.first_id`: the played "run" faults, active or not, whose entries run. Oldest first."""
 
@@ -166,7 +166,7 @@ class LastingFaults(Generic[Process]):
         for node in nodes:
             self._played.pop(node, None)
 
-    def join_downtime(self, member: int, params: Mapping[str, object], now_ns: int) -> bool:
+    def join_downtime(self, member: Node, params: Mapping[str, object], now_ns: int) -> bool:
         """Returns whether a played kill with `stay_down` finds its member kept down by another played one. Then no
         process has to be killed, and the downtime lasts until the later of the two ends."""
         earlier, length_s = self.down.get(member), played_length_s()
@@ -178,11 +178,11 @@ class LastingFaults(Generic[Process]):
             self.keep_down(member, fault, now_ns)
         return True
 
-    def keep_down(self, member: int, fault: Fault, now_ns: int) -> None:
+    def keep_down(self, member: Node, fault: Fault, now_ns: int) -> None:
         self.end_downtime(member, now_ns)
         self.down[member] = fault
 
-    def end_downtime(self, member: int, now_ns: int) -> bool:
+    def end_downtime(self, member: Node, now_ns: int) -> bool:
         """Ends the kill that keeps the member down. Returns whether there was one."""
         if (fault := self.down.pop(member, None)) is not None:
             fault.ended_ns = now_ns

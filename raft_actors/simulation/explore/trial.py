@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import sys
+import inspect
+import random
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.errors import PeerFailed
+from raft_actors.client.redirection import without_real_stores
+from raft_actors.errors import ConfigError, PeerFailed
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
+from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.simulation import Simulation, simulate
 
 Scenario: TypeAlias = Callable[[Simulation[Any]], object]
@@ -20,15 +22,6 @@ SPARE_S: Final = 120
 """Virtual seconds that a run may take beyond the first run and its own faults."""
 ALSO_FAILURES: Final = ("Failed", "CancelledError")
 """The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
-_NOT_THE_USERS: Final = frozenset({"raft_actors", *sys.stdlib_module_names})
-
-
-class Place(NamedTuple):
-    """A line of the user's code."""
-
-    file: str
-    line: int
-    function: str
 
 
 class Symptom(NamedTuple):
@@ -60,18 +53,37 @@ class Trial:
         return arguments
 
     def run(self, record_dir: str | None = None) -> TrialResult:
-        """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C."""
+        """Does what the code of a `Counterexample` does. Raises what `simulate` raises, and Ctrl-C.
+
+        Raises `ConfigError` if some of the scenario's code has escaped the simulation, since no fault could hit that.
+        """
+        outer_state = random.getstate()
+        try:
+            random.seed(self.seed)
+            seeded_state = random.getstate()
+            result = self._simulate(record_dir)
+            return result._replace(has_drawn=random.getstate() != seeded_state)
+        finally:
+            random.setstate(outer_state)
+
+    def _simulate(self, record_dir: str | None) -> TrialResult:
         sim = simulate(**self.arguments, record_dir=record_dir)
         if self.faults:
             sim.faults._play_random(self.faults)
+        error, ended_s = None, 0.0
         try:
-            with sim:
-                self.scenario(sim)
-        except BaseException as error:
-            if not (isinstance(error, Exception) or type(error).__name__ in ALSO_FAILURES):
+            with without_real_stores(sim._time.note_misuse), sim:
+                try:
+                    _reject_unstarted(self.scenario(sim), sim)
+                finally:
+                    ended_s = sim.now_s
+        except BaseException as failure:
+            if not (isinstance(failure, Exception) or type(failure).__name__ in ALSO_FAILURES):
                 raise
-            return TrialResult(self, sim, error, member_failure(sim._world))
-        return TrialResult(self, sim, None, None)
+            error = failure
+        if (misuse := sim._time.misuse) is not None:
+            raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
+        return TrialResult(self, sim, ended_s, error, None if error is None else member_failure(sim._world))
 
 
 class TrialResult(NamedTuple):
@@ -79,9 +91,13 @@ class TrialResult(NamedTuple):
 
     trial: Trial
     sim: Simulation[Any]
+    ended_s: float
+    """When the scenario returned or raised."""
     error: BaseException | None
     """What the `with` block has raised; None if the scenario has passed."""
     member_failure: PeerFailed | None
+    has_drawn: bool = False
+    """Whether the run has used the module `random`."""
 
     @property
     def symptom(self) -> Symptom | None:
@@ -89,6 +105,14 @@ class TrialResult(NamedTuple):
             return None
         error = first_of(self.error)
         return Symptom(type(error), _deepest_place(error), self.member_failure is not None)
+
+
+def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
+    if inspect.iscoroutine(returned):
+        returned.close()  # or Python would warn that it was never awaited
+    if inspect.iscoroutine(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        advice = "pass a coroutine to sim.gather, and iterate over a generator"
+        sim._time.note_misuse(ConfigError(f"it returns {returned!r:.80}, whose body has not run: {advice}"))
 
 
 def first_of(error: BaseException) -> BaseException:
@@ -101,11 +125,4 @@ def _deepest_place(error: BaseException) -> Place | None:
     frames = list(traceback.walk_tb(error.__traceback__))
     if type(error).__module__.startswith("raft_actors") and error.__cause__ is not None:
         frames += traceback.walk_tb(error.__cause__.__traceback__)
-    return next(_users_places(frames[::-1]), None)
-
-
-def _users_places(frames: Sequence[tuple[FrameType, int]]) -> Iterator[Place]:
-    for frame, line in frames:
-        package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
-        if package not in _NOT_THE_USERS and "site-packages" not in file and "dist-packages" not in file:
-            yield Place(file, line, frame.f_code.co_name)
+    return deepest_place(frames[::-1])

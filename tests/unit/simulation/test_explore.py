@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import itertools
+import json
+import operator
 import pickle
-from collections.abc import Iterator
+import random
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raft_actors
+import raft_actors.faults
 from raft_actors import ConfigError, Counterexample, Durations, OperationError, PeerFailed, RaftConfig, explore, kv
-from raft_actors.simulation.explore import search
+from raft_actors.kv import testing
+from raft_actors.simulation.explore import schedule, search
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.exploring import count_repeated
 from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
 
@@ -30,7 +43,14 @@ def failure_of(scenario: Any, **options: Any) -> Counterexample:
 
 
 def draw_always(monkeypatch: pytest.MonkeyPatch, *faults: tuple[Any, ...]) -> None:
-    monkeypatch.setattr(search, "draw_list", lambda *_: list(faults))
+    monkeypatch.setattr(schedule, "draw_list", lambda *_: list(faults))
+    monkeypatch.setattr(schedule, "_aimed_trials", schedule.random_trials)
+
+
+def idle(sim: Sim, seconds: float) -> None:
+    """Lets time pass, after a call that no fault can make fail."""
+    sim.connect("ann").submit_get("a")
+    sim.sleep(seconds)
 
 
 def one_put(sim: Sim) -> None:
@@ -64,7 +84,7 @@ class TestFailures:
         assert isinstance(failure, AssertionError)
         assert str(failure.__cause__) == "an entry is logged twice"
         assert 1 <= len(failure.faults) <= 2
-        assert 1 <= failure.runs <= 200
+        assert 1 <= failure.runs <= 300
         assert "assert len(entries) == len(set(entries))" in str(failure)
         assert str(failure).endswith(failure.code.rstrip())
         assert [failure.run.path] == list(tmp_path.iterdir())
@@ -74,7 +94,7 @@ class TestFailures:
 
     def test_shrinking_keeps_the_line_that_failed(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
-            sim.sleep(1)
+            idle(sim, 1)
             kinds = {row["kind"] for row in sim.faults.faults()}
             assert not kinds >= {"pause", "duplicate"}
             assert not kinds
@@ -90,7 +110,8 @@ class TestFailures:
         failure = failure_of(one_put, members=1)
         assert isinstance(failure.__cause__, OperationError)
         assert "Calls may fail under faults" in str(failure)
-        assert "at 0 s, for 7 s: client 'ann' is cut off" in str(failure)
+        assert "at 0 s, for 6 s: client 'ann' is cut off" in str(failure), "the call's timeout ends at 5.1 s"
+        assert "On Ray" not in str(failure)
         tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
         assert tried == {"runs": 2, "faults": {"isolate": 2}}
 
@@ -106,16 +127,32 @@ class TestFailures:
         numbers = itertools.count()
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             assert next(numbers) != 1
 
         assert "does not repeat itself" in str(failure_of(scenario, members=1))
+
+    def test_random_is_seeded_for_each_run_and_in_the_code_and_then_restored(self) -> None:
+        def scenario(sim: Sim) -> None:
+            drawn.append(random.random())
+            idle(sim, 0.1 + drawn[-1])
+            assert not sim.faults.faults()
+
+        drawn, before = list[float](), random.getstate()
+        failure = failure_of(scenario, members=1)
+        assert random.getstate() == before
+        assert "and still does" in str(failure)
+        assert len(set(drawn)) > 1
+        with pytest.raises(AssertionError):
+            exec(failure.code, {"scenario": scenario})
+        random.setstate(before)
+        assert drawn[-1] == drawn[-2]
 
     def test_state_that_outlives_a_run_is_not_taken_for_a_bug(self) -> None:
         seen = []
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             seen.append(sim.now_s)
             assert len(seen) == 1
 
@@ -123,13 +160,14 @@ class TestFailures:
 
     def test_a_wait_without_end_fails_two_minutes_after_the_faults(self, monkeypatch: pytest.MonkeyPatch) -> None:
         async def wait(sim: Sim) -> None:
+            sim.connect().submit_get("a")
             await asyncio.sleep(1)
             if sim.faults.faults():
                 await asyncio.Event().wait()
 
         draw_always(monkeypatch, (0, 7, "reorder", 0.3))
         failure = failure_of(lambda sim: sim.gather(wait(sim)), members=1)
-        assert "limit of 128 s" in str(failure)
+        assert "limit of 121 s" in str(failure)
         assert "wait waits at" in str(failure)
 
     def test_the_code_has_every_setting_and_pytests_own_failure_counts(self) -> None:
@@ -149,7 +187,7 @@ class TestFailures:
         numbers = itertools.count()
 
         def scenario(sim: Sim) -> None:
-            sim.sleep(0.1)
+            idle(sim, 0.1)
             if (number := next(numbers)) == 3:
                 raise KeyboardInterrupt
             assert number == 0
@@ -159,36 +197,163 @@ class TestFailures:
         assert "sim.faults.play(" in caught.value.__notes__[0]
 
 
+class TestAiming:
+    def test_a_kill_finds_the_gap_between_an_effect_and_the_write_after_it(self) -> None:
+        def worker(sent: list[str]) -> None:
+            store = kv.connect("mail", timeout_s=None)
+            if "sent" not in store:
+                time.sleep(0.2)
+                sent.append("mail")
+                store.put("sent", True)
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(worker, sent := [], label="ann"))
+            assert len(sent) == 1
+
+        def draw_both_kills(rng: Any, *outline: Any) -> Iterator[Any]:
+            drawn = (fault for _ in range(20) for fault in draw_aimed(rng, *outline))
+            return (fault for fault in drawn if fault[2] == "kill")
+
+        draw_aimed = schedule.draw_aimed
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(schedule, "draw_aimed", draw_both_kills)
+            failure = failure_of(scenario, members=1)
+        assert "task 'ann' is killed, and restarts\nOn Ray, play cannot" in str(failure)
+        with pytest.raises(AssertionError, match="2 == 1"):
+            exec(failure.code, {"scenario": scenario})
+
+    def test_each_write_gets_each_kind_and_only_stale_reads_get_partitions(self) -> None:
+        def aimed_kinds(consistency: Any) -> set[tuple[str, float]]:
+            def scenario(sim: Sim) -> None:
+                store = sim.connect(timeout_s=None, consistency=consistency)
+                sim.gather(sim.task(lambda own: (own.put("a", 1), own.get("a")), store))
+
+            first, outline = first_run(Trial(scenario=scenario, seed=0, options={}), AppliedCommands())
+            runs = list(itertools.islice(schedule.trials(first.trial, outline), 300))
+            aimed = [fault for run in runs if run.seed == 0 for fault in run.faults]
+            assert len(aimed) == len(outline.writes) * (6 if consistency == "stale" else 4)
+            assert {run.seed for run in runs} >= set(range(1, 201))
+            return {(kind, length_s > 15.45) for _, length_s, kind, *_ in aimed}
+
+        usual = {("isolate", True), ("drop", True), ("pause", True), ("kill", False)}
+        assert aimed_kinds("linearizable") == usual
+        assert aimed_kinds("stale") == usual | {("partition", False)}
+
+    def test_a_downtime_that_does_not_matter_becomes_a_plain_kill(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: (kv.connect().counter("starts").add(), time.sleep(1))))
+            assert sim.connect().get("starts") == 1
+
+        draw_always(monkeypatch, (0.5, 20, "kill", "task-1", {"stay_down": True}))
+        assert [each[2:] for each in failure_of(scenario, members=1).faults] == [("kill", "task-1")]
+
+
+def new_ledger(*, is_stamped: bool) -> type:
+    """A local class is sent to the other processes by value, so they need not import this module, which is slow."""
+
+    class Ledger:
+        """A command may name an earlier entry by its index, and a query shows the clock. Both are right."""
+
+        def __init__(self) -> None:
+            self.opened: list[list[float]] = []
+
+        def apply(self, index: int, command: bytes) -> bytes:
+            now_s = time.time() if is_stamped else 0  # the bug
+            if not command:
+                self.opened.append([index, now_s])
+                return b"%d" % index
+            return b"late" if now_s > dict(self.opened)[int(command)] + 60 else b"in time"  # type: ignore[arg-type]
+
+        def query(self, request: bytes) -> bytes:
+            return b"%f" % time.time()
+
+        def snapshot(self) -> Iterator[bytes]:
+            yield json.dumps(self.opened).encode()
+
+        def restore(self, chunks: Iterator[memoryview]) -> None:
+            self.opened = json.loads(b"".join(chunks))
+
+    return Ledger
+
+
+def name_earlier_entries(sim: Sim) -> None:
+    group = sim.connect(timeout_s=None)
+    for index in sim.gather(group.aio.submit(b""), group.aio.submit(b""), group.aio.submit(b"")):
+        group.submit(index)
+    group.query(b"")
+
+
+def submit_one(sim: Sim) -> None:
+    sim.connect(timeout_s=None).submit(b"1")
+
+
+class TestDeterminism:
+    def test_a_clock_in_apply_is_found_and_restore_is_not_blamed(self) -> None:
+        failure = failure_of(name_earlier_entries, state_machine=new_ledger(is_stamped=True), members=1, seed=3)
+        assert (failure.runs, failure.faults) == (0, [])
+        assert "let the caller put times" in str(failure)
+        assert "Make snapshot()" not in str(failure)
+        assert failure.code.endswith("explore(name_earlier_entries, runs=1, seed=3, state_machine=Ledger, members=1)\n")
+
+    def test_the_commands_keep_their_indexes_and_no_query_is_asked(self) -> None:
+        explore(name_earlier_entries, state_machine=new_ledger(is_stamped=False), members=1, runs=1)
+
+    def test_a_class_that_needs_a_patch_fails_with_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(Fragile, "apply", CorrectBank.apply)
+        options: dict[str, Any] = {"state_machine": Fragile, "members": 1, "runs": 1}
+        with pytest.raises(Counterexample, match="pass check_determinism=False"):
+            explore(lambda sim: sim.connect(timeout_s=None).submit(b"poison"), **options)
+        explore(lambda sim: sim.connect(timeout_s=None).submit(b"poison"), check_determinism=False, **options)
+
+    def test_a_class_that_cannot_be_pickled_is_skipped(self) -> None:
+        locked = type("Locked", (CorrectBank,), {"lock": threading.Lock()})
+        with pytest.warns(RuntimeWarning, match="has not checked that Locked") as caught:
+            explore(submit_one, state_machine=locked, members=1, runs=1)
+        assert caught[0].filename == __file__
+
+    def test_so_is_one_whose_module_explores(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        (tmp_path / "eager.py").write_text(
+            "from raft_actors import explore\n"
+            "from tests.support.simulation.planted_bugs import CorrectBank\n"
+            "class Eager(CorrectBank): pass\n"
+            "explore(lambda sim: sim.connect(timeout_s=None).submit(b'1'), state_machine=Eager, members=1, runs=1)\n"
+        )
+        monkeypatch.syspath_prepend(tmp_path)
+        with pytest.warns(RuntimeWarning, match="explore is called while the class's module is imported"):
+            importlib.import_module("eager")
+        del sys.modules["eager"]
+
+
 class TestRuns:
     def test_seeds_share_no_run_and_most_runs_take_snapshots_unless_the_user_decides(self) -> None:
         seen: list[tuple[int, int]] = []
 
         def scenario(sim: Sim) -> None:
             seen.append((sim._seed, sim._world.config.snapshot_log_bytes))
-            sim.sleep(0.01)
+            idle(sim, 0.01)
 
         explore(scenario, members=1, runs=20)
         assert sum(log_bytes < 10_000 for _, log_bytes in seen) > 10
+        assert [seed for seed, _ in seen[1::2]] == list(range(1, 11))
         explore(scenario, members=1, runs=3, seed=1, config=kv.Config(raft=RaftConfig(snapshot_log_bytes=9999)))
         assert {log_bytes for _, log_bytes in seen[21:]} == {9999}
-        assert len({seed for seed, _ in seen}) == 25
+        assert not {seed for seed, _ in seen[:21]} & {seed for seed, _ in seen[21:]}
 
     def test_faults_aim_at_the_time_and_the_clients_before_heal(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
-            sim.connect("ann")
-            sim.sleep(2)
+            idle(sim, 2)
             sim.faults.heal()
             sim.connect("checker")
             sim.sleep(1)
 
         drawn = []
-        monkeypatch.setattr(search, "draw_list", lambda _, *outline: drawn.append(outline) or [])
+        monkeypatch.setattr(schedule, "draw_list", lambda _, *outline: drawn.append(outline) or [])
         explore(scenario, members=1, runs=1)
         assert drawn == [(["ann"], 1, pytest.approx(2))]
 
     def test_a_long_search_shows_progress(self, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
         monkeypatch.setattr(search, "QUIET_S", 0)
-        explore(lambda sim: sim.sleep(0.01), members=1, runs=2)
+        explore(lambda sim: idle(sim, 0.01), members=1, runs=2)
         assert "explore after 0 s: searching" in capsys.readouterr().err
 
     @pytest.mark.parametrize(
@@ -198,6 +363,10 @@ class TestRuns:
             (lambda sim: sim.faults.isolate("ann") and one_put(sim), {}, "injects faults itself"),
             (lambda sim: sim.faults.play([(9, 1, "kill", 0)]), {}, "injects faults itself"),
             (lambda sim: sim.faults.heal() or one_put(sim), {}, "no fault could hit it"),
+            (lambda sim: sim.connect() and sim.sleep(1), {}, "no simulated client makes a call"),
+            (lambda sim: (sim.sleep(1), sim.faults.heal(), one_put(sim)), {}, "no simulated client makes a call"),
+            (lambda sim: one_put(sim) or asyncio.sleep(1), {}, "whose body has not run"),
+            (lambda sim: one_put(sim) or (each for each in "ab"), {}, "whose body has not run"),
             (asyncio.sleep, {}, "an async function"),
             (one_put, {"runs": 0}, "runs=0"),
             (one_put, {"seed": "7"}, "whole number"),
@@ -207,6 +376,61 @@ class TestRuns:
     def test_a_mistake_is_no_counterexample(self, scenario: Any, options: dict[str, Any], said: str) -> None:
         with pytest.raises(ConfigError, match=said):
             explore(scenario, members=1, **options)
+
+
+def in_a_thread(call: Callable[[], object]) -> None:
+    """Swallows the call's error."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(call)
+
+
+class TestEscapes:
+    @pytest.mark.parametrize("run", [operator.call, in_a_thread])
+    @pytest.mark.parametrize(
+        "call",
+        [
+            lambda: kv.connect("jobs").put("a", 1),
+            lambda: kv.start("jobs").put("a", 1),
+            lambda: kv.Client("jobs").put("a", 1),
+            lambda: kv.shutdown("jobs"),
+            lambda: raft_actors.connect("jobs"),
+            lambda: raft_actors.start("jobs", Bank),
+            lambda: raft_actors.Group("jobs"),
+            lambda: raft_actors.faults.connect("jobs"),
+        ],
+    )
+    def test_no_call_reaches_another_store(self, call: Callable[[], object], run: Any) -> None:
+        with testing.memory_store("jobs") as store:
+            with pytest.raises(ConfigError, match=r"not simulated.*sim\.task"):
+                explore(lambda sim: one_put(sim) or run(call), members=1)
+            assert "a" not in store
+
+    def test_a_task_reaches_none_either_and_plain_simulate_keeps_them(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: kv.connect("jobs", timeout_s=None).put("a", 1)))
+
+        with testing.memory_store("jobs") as store:
+            explore(scenario, members=1, runs=1)
+            with raft_actors.simulate(members=1) as sim:
+                scenario(sim)
+                kv.connect("jobs").put("b", 1)
+            assert store.scan() == {"b": 1}
+
+    def test_a_threads_call_fails_the_run_although_its_error_is_swallowed(self) -> None:
+        def scenario(sim: Sim) -> None:
+            (store := sim.connect()).put("a", 1)
+            in_a_thread(lambda: store.put("a", 2))
+
+        with pytest.raises(ConfigError, match=r"another thread.*sim\.task"):
+            explore(scenario, members=1)
+
+    def test_a_thread_may_read_whether_a_lease_is_alive(self) -> None:
+        def scenario(sim: Sim) -> None:
+            lease = sim.connect(timeout_s=None).lease()
+            with ThreadPoolExecutor(1) as pool:
+                assert pool.submit(lambda: lease.alive).result() == lease.alive
+
+        explore(scenario, members=1, runs=1)
 
 
 def restart_a_follower_and_repeat_a_transfer(sim: Sim) -> None:
