@@ -37,7 +37,7 @@ from raft_actors.protocol.codec import COUNT_MAX
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
 from tests.support.application.builders import EPOCH, Journal, apply, apply_request, entry
-from tests.support.application.fake_peer import CLUSTER, SETTINGS, Connection, attached, until
+from tests.support.application.fake_peer import CLUSTER, LONG_S, SETTINGS, Connection, attached, until
 from tests.unit.application.running import Pair, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
@@ -210,8 +210,11 @@ class TestSending:
 
         run_with_actor(scenario, Secretive)
 
-    def test_clients_are_served_during_a_snapshot(self) -> None:
+    def test_clients_are_served_during_a_snapshot(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The event loop runs between the short steps of a snapshot."""
+        # By the clock, all fragments may fit into fewer steps than the query needs iterations of the loop.
+        monkeypatch.setattr(snapshot_transfer, "STEP_S", -1.0)
+        monkeypatch.setattr(snapshot_transfer, "SLICE_S_MAX", LONG_S)
 
         class Long(Journal):
             asked = False
