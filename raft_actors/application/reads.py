@@ -2,7 +2,8 @@
 
 Before it answers a read, the server asks its peer for the *read index*: the log index that the state must have reached.
 `ReadRounds` lets concurrent reads share that request. `Reads` holds each query until its index is applied. `ReadLease`
-lets reads with `consistency="lease"` skip the request for half a second.
+lets reads with `consistency="lease"` skip the request for half a second. `SlowAnswers` keeps a slow query from running
+again for each of its repeats.
 """
 
 from __future__ import annotations
@@ -17,9 +18,13 @@ from raft_actors.application.settings import HostLimits, Ticket
 from raft_actors.core.entries import READ_LEASE_MS
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.application_messages import NotLeader, Overloaded, ReadAnswer, ReadAt
-from raft_actors.protocol.client_messages import QueryAnswer, Unknown
+from raft_actors.protocol.client_messages import Query, QueryAnswer, QueryDone, Unknown
 
 READ_DEADLINE: Final = Unknown(why="this member did not apply the entries that the query must see in time")
+SLOW_QUERY_S: Final = 0.01
+SLOW_ANSWERS_MAX: Final = 16
+SLOW_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
+"""For all kept answers together. The newest is kept whatever its size."""
 
 Run: TypeAlias = Callable[[Sequence[bytes]], QueryAnswer]
 """Answers the requests of one call from the state as it is now."""
@@ -92,6 +97,33 @@ class Reads:
         self._answers.extend((read.ticket, answer) for read in self._heap if ends(read))
         self._heap = [read for read in self._heap if not ends(read)]
         heapq.heapify(self._heap)
+
+
+class SlowAnswers:
+    """The latest answers that took long, for the repeats of their queries.
+
+    A client cannot tell a slow query from a lost one, and repeats it. Each repeat would block the server as long again.
+    The kept answer is right for a repeat too, because it was read after all operations of the batch had begun.
+    """
+
+    def __init__(self) -> None:
+        self._answers: dict[tuple[bytes, int], QueryDone] = {}
+        """By client id and batch number, oldest first."""
+
+    def get(self, query: Query) -> QueryDone | None:
+        return self._answers.get((query.client_id, query.batch_number))
+
+    def note(self, query: Query, answer: QueryAnswer, took_s: float) -> None:
+        if took_s < SLOW_QUERY_S or not query.batch_number or not isinstance(answer, QueryDone):
+            return
+        answers = self._answers
+        answers[query.client_id, query.batch_number] = answer
+        while len(answers) > SLOW_ANSWERS_MAX or (len(answers) > 1 and self._size_bytes > SLOW_ANSWER_BYTES_MAX):
+            del answers[next(iter(answers))]
+
+    @property
+    def _size_bytes(self) -> int:
+        return sum(len(answer.results) for answer in self._answers.values())
 
 
 # -- questions to the peer --------------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ from raft_actors.application.flushes import HOLD_MS, Flushes
 from raft_actors.application.machine import MachineSource, StateMachine, create_machine
 from raft_actors.application.ports import Cancellable, FutureLike, LinkToPeer, ServerPorts, settle
 from raft_actors.application.proposals import EndedAttempts
-from raft_actors.application.reads import Known, ReadRounds
+from raft_actors.application.reads import Known, ReadRounds, SlowAnswers
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.slow_attempts import SlowAttempts
 from raft_actors.application.slow_calls import SlowCalls
@@ -138,6 +138,7 @@ class Server:
         self._waits: Waits[Any] = Waits()
         """The callbacks of the callers that wait for the applier, by ticket."""
         self._reads = ReadRounds(self._ask_read_index)
+        self._slow_answers = SlowAnswers()
         self._flushes = Flushes()
         self._callers = RecentCallers()
         self.error: str | None = None
@@ -496,14 +497,14 @@ class Server:
 
         def on_read_index(verdict: application_messages.ReadAnswer | None) -> None:
             if isinstance(verdict, application_messages.ReadAt):
-                self._read(request.requests, verdict.index, deadline_ms, partial(answer, ready_s=self._ports.now_s()))
+                self._read(request, verdict.index, deadline_ms, partial(answer, ready_s=self._ports.now_s()))
             else:
                 reply(QUERY_ANSWER.encode(verdict or NO_READ_INDEX))
 
         if leased_index is not None:
-            self._read(request.requests, leased_index, deadline_ms, answer)
+            self._read(request, leased_index, deadline_ms, answer)
         elif request.consistency == "stale":
-            self._read(request.requests, LogIndex(0), deadline_ms, answer)
+            self._read(request, LogIndex(0), deadline_ms, answer)
         else:
             self._schedule_check(EXPIRE_S)
             self._reads.ask(on_read_index, deadline_ms)
@@ -550,16 +551,22 @@ class Server:
         ):
             link.read(application_messages.AskReadLease(epoch=applier.epoch), applier.read_lease.end_renewal)
 
-    def _read(
-        self, requests: list[bytes], index: LogIndex, deadline_ms: int, answer: Callable[[QueryAnswer], None]
-    ) -> None:
-        """Answer from a state that has applied `index`."""
-        ticket = self._ticket(answer)
+    def _read(self, query: Query, index: LogIndex, deadline_ms: int, answer: Callable[[QueryAnswer], None]) -> None:
+        """Answer from a state that has applied `index`, or with the slow answer to an earlier attempt."""
+        began_s = self._ports.now_s()
+
+        def note_and_answer(outcome: QueryAnswer) -> None:
+            self._slow_answers.note(query, outcome, self._ports.now_s() - began_s)
+            answer(outcome)
+
+        ticket = self._ticket(note_and_answer)
         try:
             if (applier := self.sound_applier) is None:
                 self._waits.end(ticket, NO_STATE)
+            elif (kept := self._slow_answers.get(query)) is not None:
+                self._waits.end(ticket, kept)
             else:
-                applier.read(ticket, requests, index, deadline_ms)
+                applier.read(ticket, query.requests, index, deadline_ms)
         except ApplicationStopped:
             self._waits.end(ticket, NO_STATE)
         self._deliver()

@@ -21,7 +21,7 @@ This module has no retries, error handling, threads, clocks or locks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import count, cycle
 from typing import Final
 
@@ -65,12 +65,12 @@ class DirectAttempt(FastPathState):
     sent_ns = 0
     """When the caller began to send, for a recorded run."""
 
-    def __init__(self, sequence: int, operation: Operation, member_id: MemberId) -> None:
+    def __init__(self, sequence: int, operation: Operation, member_id: MemberId, number: int) -> None:
         super().__init__(sequence)
         self.operation: Final = operation
         self.member_id: Final = member_id
         self.began_ms: Final = operation.deadline_ms - operation.timeout_ms
-        self.batch: Final = PendingBatch(0, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
+        self.batch: Final = PendingBatch(number, operation.kind, [operation], operation.deadline_ms, attempt_number=1)
         """Only the caller uses this batch. If the batcher takes the attempt over, it builds an equal batch."""
         self._acquisitions = count()
 
@@ -94,6 +94,7 @@ class FastPath:
         readers: Sequence[MemberId],
         client_id: ClientId,
         sequence: int,
+        batch_numbers: Iterator[int],
         commands_until_ms: int,
         opened_ms: int,
         cluster_id: bytes | None,
@@ -111,6 +112,7 @@ class FastPath:
         self._leader = leader
         self._readers = cycle(readers)
         self._client_id = client_id
+        self._batch_numbers = batch_numbers
         self._commands_until_ms = commands_until_ms
         self._state = FastPathState(sequence)
         """The current state, or its predecessor if a caller was interrupted between the two steps of `_advance`. Every
@@ -124,7 +126,7 @@ class FastPath:
             return None
         if kind is OperationKind.FLUSH:  # only the batcher knows which writes it must cover (generations.py)
             return None
-        attempt = DirectAttempt(free.sequence, operation, member_id)
+        attempt = DirectAttempt(free.sequence, operation, member_id, next(self._batch_numbers))
         if kind.is_command and attempt.began_ms >= self._commands_until_ms:
             return None
         return attempt if self._advance(free, attempt) else None

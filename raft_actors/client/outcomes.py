@@ -67,6 +67,7 @@ def encode_call(kind: OperationKind, batch: PendingBatch | None, timeout_ms: int
         requests=requests,
         flush_index=flush_index,
         client_id=client_id,
+        batch_number=0 if batch is None else batch.number,
     )
     return encode_query(query)
 

@@ -15,6 +15,7 @@ client knows that a batch was not applied only if all its attempts were definite
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import partial
 from struct import Struct
 from typing import Final, Literal, TypeAlias, TypeVar, get_args
 
@@ -49,9 +50,9 @@ CALLER_REMEMBERED_MS: Final = 10_000
 """A server counts a client among its callers for this long after a call, and a client trusts that count as long."""
 _SUBMIT: Final = Struct("<BIQBI")
 """Version, timeout in ms, number of the attempt, `WriteClass`, key count. The batch follows."""
-_QUERY: Final = Struct("<BIB16s")
-"""Version, timeout in ms, position in `CONSISTENCIES`, client id. The requests follow, as fragments."""
-_FLUSH: Final = Struct("<BIB16sQ")
+_QUERY: Final = Struct("<BIB16sQ")
+"""Version, timeout in ms, position in `CONSISTENCIES`, client id, batch number. The requests follow, as fragments."""
+_FLUSH: Final = Struct("<BIB16sQQ")
 """The head of a flush: the fields of `_QUERY`, and then `Query.flush_index`."""
 _FLUSH_POSITION: Final = 255
 """Stands in place of the position in `CONSISTENCIES`, and so marks a query as a flush."""
@@ -143,7 +144,8 @@ class Query:
     archive holds every acknowledged write. The first attempt sends 0. A retry sends the index that `Uploading` named,
     or else the retry would wait for later writes too."""
     client_id: bytes = bytes(CLIENT_ID_BYTES)
-    """The server only counts its callers by this."""
+    batch_number: int = 0
+    """With `client_id`, it names the batch of queries, and is the same in every attempt; 0: no name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,29 +263,28 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
 
 def encode_query(query: Query) -> bytes:
     """The one argument of a server's `query`."""
+    name = query.client_id, query.batch_number
     if query.flush_index is None:
-        head = _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency), query.client_id)
+        head = _QUERY.pack(PROTOCOL_VERSION, query.timeout_ms, CONSISTENCIES.index(query.consistency), *name)
     else:
-        head = _FLUSH.pack(PROTOCOL_VERSION, query.timeout_ms, _FLUSH_POSITION, query.client_id, query.flush_index)
+        head = _FLUSH.pack(PROTOCOL_VERSION, query.timeout_ms, _FLUSH_POSITION, *name, query.flush_index)
     return head + join_fragments(query.requests)
 
 
 def decode_query(data: bytes) -> Query:
     """The reverse of `encode_query`. Raises `Malformed`."""
     _check(data, _QUERY)
-    _, timeout_ms, position, client_id = _QUERY.unpack_from(data)
+    _, timeout_ms, position, client_id, batch_number = _QUERY.unpack_from(data)
+    query = partial(Query, timeout_ms=timeout_ms, client_id=client_id, batch_number=batch_number)
     if position == _FLUSH_POSITION:
         _check(data, _FLUSH)
         requests, index = split_fragments(data, _FLUSH.size), _FLUSH.unpack_from(data)[-1]
-        return Query(
-            timeout_ms=timeout_ms, consistency="linearizable", requests=requests, flush_index=index, client_id=client_id
-        )
+        return query(consistency="linearizable", requests=requests, flush_index=index)
     if position >= len(CONSISTENCIES):
         raise Malformed(
             f"a query has the unknown consistency {position}: check that both sides run the same version of raft-actors"
         )
-    requests = split_fragments(data, _QUERY.size)
-    return Query(timeout_ms=timeout_ms, consistency=CONSISTENCIES[position], requests=requests, client_id=client_id)
+    return query(consistency=CONSISTENCIES[position], requests=split_fragments(data, _QUERY.size))
 
 
 def _check(data: bytes, form: Struct) -> None:

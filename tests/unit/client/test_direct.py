@@ -30,6 +30,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.clock import ClientRuntime
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, OperationError, Timeout
+from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.recorder import RowBuffer
 from raft_actors.sockets import server_link
 from tests.support.application.builders import Journal
@@ -241,6 +242,19 @@ class TestACarriedCall:
         wait_for(lambda: any(not call.is_direct for call in tuple(far.client._batcher._calls.values())))
         far.servers.release()
         assert far.applied[int(future.result(LONG_S)) - 1] == b"x"
+
+    def test_all_attempts_at_a_query_name_one_batch_and_no_other_query_does(self, far: Caller) -> None:
+        with mock.patch.object(far.servers, "begin", wraps=far.servers.begin) as begin:
+            for is_rejected in (False, False, True):
+                if is_rejected:
+                    far.servers.group.elect(1)
+                future = far.client.begin_direct(RawRequest(b"x", OperationKind.READ), TIMEOUT_S)
+                future.attempt(math.inf)
+                future.result(LONG_S)
+        queries = [decode_query(call.args[2]) for call in begin.call_args_list]
+        first, second, third, *retries = [each.batch_number for each in queries if each.requests == [b"x"]]
+        assert len({0, first, second, third}) == 4
+        assert set(retries) == {third}
 
     def test_an_answer_that_comes_during_the_hand_over_is_passed_on_once(self) -> None:
         carried, forward = sender._CarriedCall(), mock.Mock()

@@ -1,0 +1,57 @@
+"""A slow query runs once, however often its client repeats it."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from raft_actors.application.reads import SLOW_ANSWER_BYTES_MAX, SLOW_ANSWERS_MAX, SLOW_QUERY_S, SlowAnswers
+from raft_actors.core.types import LogIndex
+from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, Unknown, encode_query
+from tests.support.application.builders import Journal
+from tests.unit.application.running import LONG_MS, Pair, found, run_with_actor
+
+
+def query(batch_number: int, client: bytes = b"a") -> Query:
+    return Query(
+        timeout_ms=LONG_MS, consistency="stale", requests=[b""], client_id=16 * client, batch_number=batch_number
+    )
+
+
+def answer(size_bytes: int = 0) -> QueryDone:
+    return QueryDone(results=bytes(size_bytes), failed=(), applied_index=LogIndex(1))
+
+
+@pytest.mark.usefixtures("context")
+def test_only_a_repeat_of_the_same_batch_gets_the_earlier_answer() -> None:
+    class Slow(Journal):
+        run_count = 0
+
+        def query(self, request: bytes) -> bytes:
+            time.sleep(2 * SLOW_QUERY_S)
+            self.run_count += 1
+            return b"%d" % self.run_count
+
+    async def scenario(pair: Pair) -> None:
+        await pair.attached()
+        queries = [query(1), query(1), query(2), query(1, b"b"), query(1), query(0), query(0)]
+        answers = [QUERY_ANSWER.decode(await pair.actor.query(encode_query(each))) for each in queries]
+        assert answers == [found(b"%d" % run, applied_index=0) for run in (1, 1, 2, 3, 1, 4, 5)]
+
+    run_with_actor(scenario, Slow)
+
+
+def test_quick_answers_and_failures_are_not_kept() -> None:
+    answers = SlowAnswers()
+    answers.note(query(1), answer(), SLOW_QUERY_S / 2)
+    answers.note(query(1), Unknown(why=""), SLOW_QUERY_S)
+    assert answers.get(query(1)) is None
+
+
+@pytest.mark.parametrize(("size_bytes", "kept_count"), [(0, SLOW_ANSWERS_MAX), (SLOW_ANSWER_BYTES_MAX + 1, 1)])
+def test_only_the_newest_answers_are_kept(size_bytes: int, kept_count: int) -> None:
+    answers, numbers, slow = SlowAnswers(), range(1, 2 * SLOW_ANSWERS_MAX), answer(size_bytes)
+    for number in numbers:
+        answers.note(query(number), slow, SLOW_QUERY_S)
+    assert [number for number in numbers if answers.get(query(number))] == list(numbers[-kept_count:])
