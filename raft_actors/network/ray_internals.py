@@ -22,6 +22,7 @@ import os
 import random
 import re
 import socket
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -478,13 +479,23 @@ def _after_last_task(hook: Callable[[], None]) -> None:
 
 
 def _after_actor(hook: Callable[[], None]) -> None:
-    """After an actor's `__ray_shutdown__`, Ray pops the instance from a dict."""
+    """After an actor's `__ray_shutdown__`, Ray pops the instance from a dict, and then drops its last reference.
+
+    The `__del__` methods of the instance and of its attributes may still call the store, so `hook` runs after them.
+    But an instance with other holders, as in a reference cycle, outlives the connection, so `hook` cannot wait for it.
+    """
+
+    def run_after(attributes: dict[str, Any]) -> None:
+        attributes["raft-actors"] = last = set[None]()  # a dict releases its values in order
+        weakref.finalize(last, hook)
 
     class Actors(dict[Any, Any]):
         def pop(self, *arguments: Any) -> Any:
             instance = super().pop(*arguments)
-            if hasattr(type(instance), "__del__"):  # the user's code, which may still call the store
-                weakref.finalize(instance, hook)
+            unshared = object()
+            holder_count = sys.getrefcount(instance) - sys.getrefcount(unshared)  # noqa: TID251 - it is calibrated
+            if holder_count <= 1 and type(instance).__weakrefoffset__:  # only Ray's variable holds the instance
+                weakref.finalize(instance, run_after, vars(instance))
             else:
                 hook()
             return instance
