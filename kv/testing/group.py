@@ -171,6 +171,9 @@ class MemoryServers:
     def recent_failure(self) -> None:
         """No call goes through Ray."""
 
+    def reachable_at_exit(self) -> None:
+        """No call goes through Ray."""
+
     def cached_handles(self) -> list[Any]:
         return []
 

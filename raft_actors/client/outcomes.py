@@ -366,3 +366,13 @@ def closed(operation: Operation | None) -> OperationError:
         "the client was closed or its store was shut down before the answer arrived ({tried}), so the operation may "
         "have happened or not: connect again, and repeat a write only with a condition",
     )
+
+
+def left_ray(operation: Operation) -> OperationError:
+    """The error for an operation of an exiting worker that has no socket to the leader."""
+    result = "nothing happened" if outcome_of(operation) == "not_done" else "the operation may have happened or not"
+    sentence = (
+        f"this worker is exiting and has lost Ray, and it has no connection to a leader on its own node, so {result}: "
+        "make this call before the task or the actor ends"
+    )
+    return _failed(ClientClosed, operation, sentence)

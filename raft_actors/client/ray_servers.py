@@ -41,7 +41,6 @@ from raft_actors.network.actors import (
     ACTOR_DOWN,
     ACTOR_ENDED,
     DIRECT,
-    LEFT_RAY,
     Wire,
     begin_named,
     call_with_bytes,
@@ -207,10 +206,14 @@ class RayServers:
         self._lookups.again()
 
     def recent_failure(self) -> str | None:
-        if has_left_ray():
-            return f"{LEFT_RAY}, so it reaches only members on its own node: call before the task or the actor ends"
         failure = self._failure
         return failure[1] if failure is not None and time.monotonic() - failure[0] < FAILURE_RECENT_S else None
+
+    def reachable_at_exit(self) -> list[MemberId] | None:
+        if not has_left_ray():
+            return None
+        links = {member_id: server.link for member_id, server in self._servers.copy().items()}
+        return [member_id for member_id, link in links.items() if link is not None and not link.ended.done()]
 
     def cached_handles(self) -> list[Any]:
         return [server.handle for server in tuple(self._servers.values()) if not server.is_dead]

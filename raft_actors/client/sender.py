@@ -121,6 +121,10 @@ class Servers(Protocol):
         """Returns a sentence on why Ray has just failed a call to a running server, if it has."""
         ...
 
+    def reachable_at_exit(self) -> list[MemberId] | None:
+        """Returns the members that an exiting worker can still call, without Ray; None in any other process."""
+        ...
+
     def cached_handles(self) -> list[Any]:
         """Returns the actor handles that are known now, and not known to be dead."""
         ...
@@ -573,6 +577,8 @@ class GroupClient:
         self._batcher.hung_call = None if self._hung_calls is None else self._hung_calls.latest
         self._batcher.ray_failure = self.servers.recent_failure()
         self._batcher.tick(now_ms)
+        if (reachable := self.servers.reachable_at_exit()) is not None:
+            self._batcher.end_unreachable(reachable, now_ms)
         if self._hung_calls is not None and self._batcher.awaits_silent_server:
             self._hung_calls.want(self.servers.members())
         self._deliver_ended()  # first, so that these callers' next operations can join the next call

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import ray
 
 from raft_actors import analysis, faults, kv
 from raft_actors.client import ray_servers, remote_recorder
-from raft_actors.errors import UnsupportedEnvironment
+from raft_actors.errors import ClientClosed, UnsupportedEnvironment
+from raft_actors.faults.model import wire
 from raft_actors.network import ray_internals
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import faults_name
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -50,8 +55,8 @@ def work(group: str, label: str, folder: Path) -> None:
     def write_at_exit() -> None:
         with pytest.raises(UnsupportedEnvironment, match="the worker is exiting"):
             kv.status(group)
-        with suppress(kv.errors.NoQuorum, kv.errors.Timeout):
-            store.put(f"{label}/exit", 0, timeout_s=0.2 if is_far else PATIENCE_S)
+        with pytest.raises(ClientClosed, match=r"is exiting.*nothing happened") if is_far else nullcontext():
+            store.put(f"{label}/exit", 0, timeout_s=None)
         (folder / f"{label} has written").touch()
 
 
@@ -145,17 +150,86 @@ def test_without_the_private_names_a_worker_delivers_its_rows_or_leaves_a_gap(
 
 
 @pytest.mark.slow_cluster
-def test_an_actors_del_still_reaches_the_store(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    @ray.remote(num_cpus=0)
+@pytest.mark.parametrize("exits", [False, True], ids=["dropped", "exit_actor"])
+def test_an_actors_del_methods_reach_the_store_and_a_cycle_delays_no_clean_up(
+    group_name: str, data_dir: str, tmp_path: Path, exits: bool
+) -> None:
     class Writer:
-        def __init__(self, store: kv.Client) -> None:
-            self._store = store
+        def __init__(self, store: kv.Client, key: str) -> None:
+            self._key = key
+            store.submit_put(f"{key}/begun", 0)
 
         def __del__(self) -> None:
-            if "_store" in vars(self):  # Ray's actor class in the driver is an instance too
+            if "_key" in vars(self):  # Ray's actor class in the driver is an instance too
                 with kv.connect(group_name, timeout_s=PATIENCE_S) as store:  # a new client needs Ray
-                    store.put("del", 1)
+                    store.put(self._key, sorted(vars(self)))
 
-    with start(group_name, data_dir, tmp_path, has_faults=False) as store:
-        ray.get(Writer.remote(store).__ray_ready__.remote())  # type: ignore[attr-defined]
-        eventually(lambda: store.get("del"), EXIT_S)
+    class Owner:
+        def __init__(self, store: kv.Client, key: str) -> None:
+            self._writer = Writer(store, key)
+
+        def end(self) -> None:
+            if exits:
+                ray.actor.exit_actor()
+
+    class AsyncOwner(Owner):
+        async def end(self) -> None:  # type: ignore[override]
+            super().end()
+
+    class DirectWriter(Writer):
+        end = Owner.end
+
+    class Cyclic(DirectWriter):
+        def __init__(self, store: kv.Client, key: str) -> None:
+            super().__init__(store, key)
+            self._itself = self
+            store.put("cycle", 0)
+            atexit.register((tmp_path / "has exited").touch)
+
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False) as store:
+        for kind in (DirectWriter, Owner, AsyncOwner, Cyclic):
+            actor: Any = ray.remote(num_cpus=0)(kind).remote(store, kind.__name__)
+            ray.wait([actor.end.remote()], timeout=PATIENCE_S)
+        del actor
+        eventually(lambda: all(store.get(key) for key in ("DirectWriter", "Owner", "AsyncOwner")), EXIT_S)
+        assert "raft-actors" not in store.get("DirectWriter")
+        eventually((tmp_path / "has exited").exists, EXIT_S)
+
+
+@pytest.mark.slow_cluster
+def test_an_exit_handlers_write_fails_at_once_beside_a_follower(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def work_beside_followers() -> None:
+        store = kv.connect(group_name, timeout_s=PATIENCE_S)
+        store.put("before", 0)
+        client: Any = store._calls.shared.get()
+        eventually(lambda: sum(server.link is not None for server in client.servers._servers.values()) == 3)
+
+        @atexit.register
+        def write_at_exit() -> None:
+            store.put("before", 1)
+            client.servers._servers[client._batcher._route.leader].link = None  # as if the leader were on another node
+            with pytest.raises(ClientClosed, match=r"is exiting.*nothing happened"):
+                store.put("exit", 0, timeout_s=None)
+            (tmp_path / f"has read {store.get('exit', consistency='stale')}").touch()
+
+    with kv.start(group_name, members=3, data_dir=data_dir, start_timeout_s=PATIENCE_S):
+        ray.get(run_in_worker("task", work_beside_followers))
+        eventually((tmp_path / "has read None").exists, EXIT_S)
+
+
+@pytest.mark.slow_cluster
+def test_a_labelled_client_connects_and_closes_while_the_injector_is_frozen(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
+    with start(group_name, data_dir, tmp_path, has_faults=True):
+        faults.connect(group_name, timeout_s=PATIENCE_S)
+        injector = psutil.Process(
+            ray.get(find_actor(faults_name(group_name)).__ray_call__.remote(lambda _: os.getpid()))
+        )
+        injector.suspend()
+        try:
+            began_s = time.monotonic()
+            kv.connect(group_name, label="ann").close()
+            assert time.monotonic() - began_s < wire.ANSWER_S
+        finally:
+            injector.resume()
