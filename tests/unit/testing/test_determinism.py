@@ -12,7 +12,7 @@ from datetime import UTC, date, datetime, timedelta
 
 import pytest
 
-from raft_actors.kv.testing import InvalidArgument, assert_deterministic
+from raft_actors.kv.testing import InvalidArgument, assert_deterministic, determinism
 from tests.support.faulty_machines import (
     CopiesLate,
     Exits,
@@ -110,6 +110,28 @@ def test_an_expiry_that_the_class_has_stored_is_found_and_one_from_the_command_p
     with pytest.raises(AssertionError, match=r"expected b'valid', got b'expired'"):
         assert_deterministic(Voucher, [b"0", b"60", b"7200"])
     assert_deterministic(Corrected, [b"0", b"60", b"7200"])
+
+
+def test_the_clock_is_blamed_and_not_restore_however_slow_the_machine_is(monkeypatch):
+    """Loading the class seems to take hours, and longer in each process than in the one before."""
+
+    class SlowImport:
+        def __reduce__(self):
+            return exec, (f"import time; time.late_ns = 10**6 * (time.monotonic_ns() - {began_ns})",)
+
+    class Voucher(Names):
+        imported = SlowImport()
+
+        def apply(self, index, command):
+            self.names = self.names or {time.time() + 3600}
+            return b"expired" if time.time() > min(self.names) else b"valid"
+
+    began_ns = time.monotonic_ns()
+    late_clock = "import time; real, time.late_ns = time.time_ns, 0; time.time_ns = lambda: real() + time.late_ns; "
+    monkeypatch.setattr(determinism, "PROGRAM", late_clock + determinism.PROGRAM)
+    monkeypatch.setattr(determinism, "OTHER_MEMBERS", (1,))  # saves three processes
+    with pytest.raises(AssertionError, match=r"after a restore of the snapshot of \d commands in another process"):
+        assert_deterministic(Voucher, COMMANDS)
 
 
 def test_a_class_passes_if_it_reads_and_stores_the_clock_but_no_answer_depends_on_that():
