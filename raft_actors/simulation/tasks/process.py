@@ -90,6 +90,7 @@ class TaskProcess:
         self._events: deque[Callable[[], object]] = deque()
         """The events that are due."""
         self._held_s = 0.0
+        self._has_warned = False
         self._has_turn = False
         self._turn_began, self._turn_ended = Wakeup(), Wakeup()
         self._unwind_count = 0
@@ -221,7 +222,8 @@ class TaskProcess:
     def _await_slow_turn(self) -> None:
         """Slow turns add up, so that a loop of short real sleeps gets its warning too."""
         began_s = monotonic()
-        if self._held_s < HELD_S and not self._turn_ends_within(HELD_S - self._held_s):
+        if not self._has_warned and not self._turn_ends_within(max(0.0, HELD_S - self._held_s)):
+            self._has_warned = True
             log.warning(
                 "the task %r has held the simulation up for %g real seconds, and is now %s: only one task runs at a "
                 "time, so it must wait only for the store, in time.sleep or in asyncio. Call time.sleep through its "

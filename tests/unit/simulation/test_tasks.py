@@ -306,18 +306,21 @@ class TestFaults:
 
 class TestMistakes:
     @pytest.mark.parametrize("between", [int, lambda: time.sleep(1)], ids=["in one turn", "in many"])
+    @pytest.mark.parametrize("left_s", [0.2, 0], ids=["time is left", "a turn has just used it up"])
     def test_a_real_wait_gets_a_warning_with_its_line(
-        self, sim: Sim, between: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+        self, sim: Sim, between: Any, left_s: float, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         def worker() -> None:
             time.sleep(1)  # on a busy machine, the thread may have been slow to start
-            while not caplog.records:
+            for _ in range(100):
+                if caplog.records:
+                    return
                 sleep(0.1)
                 between()
 
         task = sim.task(worker, label="ann")
         sim.sleep(0.5)
-        monkeypatch.setattr(process, "HELD_S", sim._tasks["ann"].process._held_s + 0.2)
+        monkeypatch.setattr(process, "HELD_S", sim._tasks["ann"].process._held_s + left_s)
         sim.gather(task)
         assert "the task 'ann' has held the simulation up" in caplog.text
         assert f"{__file__}:" in caplog.text
