@@ -24,6 +24,7 @@ from raft_actors.application.versions import Versions, versions_of
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
 from raft_actors.checks import TIME_LIMIT, checked, is_uri, reject_uri
 from raft_actors.client.discovery import RunningOptions, group_options
+from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.arguments import (
     archive_options,
@@ -124,6 +125,7 @@ def save_snapshot(
         HeadUnreachable: Ray's head does not answer in time.
     """
     stand_ins.reject_in_crash_test("kv.admin.save_snapshot")
+    reject_real_store("kv.admin.save_snapshot")
     deadline = Deadline(timeout_s, SAVE_TIMEOUT_S)
     with (
         printed_progress(name, on_progress, "", lambda: "saved") as report,
@@ -231,6 +233,7 @@ def restore_snapshot(
         HeadUnreachable: Ray's head does not answer in time.
     """
     stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
+    reject_real_store("kv.admin.restore_snapshot")
     check_group(name)
     code = _code_of(state_machine, config)
     given = to_options(archive=archive)
@@ -348,6 +351,7 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
     """
     reject_uri("data_dir", data_dir)
     stand_ins.reject_in_crash_test("kv.admin.plan_recovery")
+    reject_real_store("kv.admin.plan_recovery")
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
@@ -416,6 +420,7 @@ def recover(
         ArchiveRejected: Another cluster has acquired the store's archive in the meantime.
     """
     stand_ins.reject_in_crash_test("kv.admin.recover")
+    reject_real_store("kv.admin.recover")
     if not force_new_cluster:
         raise ConfigError(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
@@ -485,6 +490,7 @@ def recover_from_archive(
         UnknownStore: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
     stand_ins.reject_in_crash_test("kv.admin.recover_from_archive")
+    reject_real_store("kv.admin.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise unknown_store(name)

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn, TypeVar
 
 from raft_actors.client.operation import Request
+from raft_actors.client.redirection import reject_real_client, this_thread
 from raft_actors.closing import Closing
 from raft_actors.errors import (
     ClientClosed,
@@ -62,6 +63,8 @@ class Subscription(Closing):
         `is_one_key`: whether `prefix` is a whole key, and matches no longer keys.
         `poll_s`: seconds between checks for events that do not wake the reader: a silent store, or a lost lease.
         """
+        if this_thread.rejects_real_clients and not waiter.calls.runtime.is_simulated:
+            reject_real_client()
         self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls

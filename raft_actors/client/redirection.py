@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from raft_actors.errors import ConfigError
 
@@ -26,6 +26,9 @@ class RedirectingTask(Protocol):
 
 class _ThisThread(threading.local):
     task: RedirectingTask | None = None
+    rejects_real_clients = False
+    """True in a task, and in a scenario of `explore`. Other threads keep the clients that they have, for example to
+    renew a real lease."""
 
 
 this_thread: Final = _ThisThread()
@@ -41,6 +44,15 @@ def reject_real_store(call: str) -> None:
         advice = "while explore runs, use sim.connect, or run the code that makes this call with sim.task"
     else:
         return
+    _reject(call, advice)
+
+
+def reject_real_client() -> NoReturn:
+    """Raises `ConfigError` for a client from before the simulation."""
+    _reject("this client", "use sim.connect, or kv.connect in a task, and keep no client in a global or a cache")
+
+
+def _reject(call: str, advice: str) -> NoReturn:
     rejection = ConfigError(f"{call} would reach a store that is not simulated, so nothing happened: {advice}")
     for listener in _listeners:
         listener(rejection)
@@ -50,8 +62,11 @@ def reject_real_store(call: str) -> None:
 @contextmanager
 def without_real_stores(on_rejection: Callable[[ConfigError], object]) -> Iterator[None]:
     """`on_rejection` gets each error of `reject_real_store`, because the caller may swallow it."""
+    before = this_thread.rejects_real_clients
     _listeners.append(on_rejection)
     try:
+        this_thread.rejects_real_clients = True
         yield
     finally:
+        this_thread.rejects_real_clients = before
         _listeners.remove(on_rejection)

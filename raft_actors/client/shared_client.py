@@ -29,6 +29,7 @@ from raft_actors.client.operation import Request
 from raft_actors.client.operation_rows import Records, client_name
 from raft_actors.client.outcomes import sender_stalled
 from raft_actors.client.ray_servers import RayServers
+from raft_actors.client.redirection import reject_real_client, this_thread
 from raft_actors.client.sender import GroupClient, Observe
 from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
@@ -230,6 +231,8 @@ class Requester:
     def _prepare(
         self, request: Request[Any], timeout_s: float | UseDefault | None
     ) -> tuple[GroupClient, float, Observe | None]:
+        if this_thread.rejects_real_clients and not self.runtime.is_simulated:
+            reject_real_client()
         if timeout_s is USE_DEFAULT:  # `resolve_s` without its call, because every operation passes here
             timeout_s = self.timeout_s
         elif timeout_s is None:

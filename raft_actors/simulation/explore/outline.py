@@ -24,6 +24,7 @@ class Outline:
     tasks: list[str] = field(default_factory=list)
     writes: list[Write] = field(default_factory=list)
     has_calls: bool = False
+    has_begun_task: bool = False
     has_stale_reads: bool = False
 
 
@@ -56,6 +57,7 @@ class _Watcher:
         outline.members = len(sim._world.members)
         outline.clients = list(sim._recorder.clients)
         outline.tasks = list(map(str, sim._tasks))
+        outline.has_begun_task = any(task.has_begun for task in sim._tasks.values())
 
 
 def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outline]:
@@ -85,5 +87,10 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
         raise ConfigError(
             "no simulated client makes a call before the scenario ends or calls heal(), so no fault could hit one: get "
             "the clients from sim.connect, or run the code that calls kv.connect with sim.task"
+        )
+    if result.error is None and outline.tasks and not outline.has_begun_task:
+        raise ConfigError(
+            "no task has begun before the scenario ends or calls heal(), so no fault could hit one: wait for the tasks "
+            "with sim.gather or sim.sleep first, and start a task that only checks the result after heal()"
         )
     return result._replace(trial=calm), outline

@@ -72,8 +72,9 @@ def explore(
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
         ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
-            nothing: no simulated client makes a call before `heal`, the scenario returns a coroutine or a generator, a
-            thread calls the simulated store, or `connect`, `start` or `shutdown` is called outside a task.
+            nothing: before `heal` no simulated client makes a call or none of the tasks begins, the scenario returns a
+            coroutine or a generator, a thread calls the simulated store, a real store's client is used, or `connect`,
+            `start` or `shutdown` is called outside a task.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)

@@ -248,6 +248,7 @@ class TaskProcess:
     def _run_thread(self) -> None:
         """The process outlives its function, like a worker of Ray. So it still renews a lease that was left open."""
         this_thread.task = self
+        this_thread.rejects_real_clients = True
         self._time.task_threads[threading.get_ident()] = self
         self._await_turn()
         while not self._is_ending:

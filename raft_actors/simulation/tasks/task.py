@@ -48,6 +48,7 @@ class SimulatedTask:
         self._arguments = [_copier(each) for each in arguments]
         self._new_process = partial(TaskProcess, time, label, self._main, connect)
         self._outcome: asyncio.Future[tuple[Any, BaseException | None]] = time.loop.create_future()
+        self.has_begun = False
         self.has_ended = False
         """Whether the function has returned or raised, or the task was cancelled."""
         self.processes = [self._new_process()]
@@ -89,6 +90,7 @@ class SimulatedTask:
     def _main(self, process: TaskProcess) -> None:
         if not process.is_alive:  # it was killed before its first turn
             return
+        self.has_begun = True
         value, error = None, None
         try:
             value = self._call(process)

@@ -365,6 +365,8 @@ class TestRuns:
             (lambda sim: sim.faults.heal() or one_put(sim), {}, "no fault could hit it"),
             (lambda sim: sim.connect() and sim.sleep(1), {}, "no simulated client makes a call"),
             (lambda sim: (sim.sleep(1), sim.faults.heal(), one_put(sim)), {}, "no simulated client makes a call"),
+            (lambda sim: one_put(sim) or sim.task(kv.connect), {}, "no task has begun"),
+            (lambda sim: (one_put(sim), sim.task(kv.connect), sim.faults.heal(), sim.sleep(1)), {}, "no task has"),
             (lambda sim: one_put(sim) or asyncio.sleep(1), {}, "whose body has not run"),
             (lambda sim: one_put(sim) or (each for each in "ab"), {}, "whose body has not run"),
             (asyncio.sleep, {}, "an async function"),
@@ -393,6 +395,8 @@ class TestEscapes:
             lambda: kv.start("jobs").put("a", 1),
             lambda: kv.Client("jobs").put("a", 1),
             lambda: kv.shutdown("jobs"),
+            lambda: kv.admin.restore_snapshot("jobs.backup", "jobs"),
+            lambda: kv.admin.recover_from_archive("jobs"),
             lambda: raft_actors.connect("jobs"),
             lambda: raft_actors.start("jobs", Bank),
             lambda: raft_actors.Group("jobs"),
@@ -415,6 +419,25 @@ class TestEscapes:
                 scenario(sim)
                 kv.connect("jobs").put("b", 1)
             assert store.scan() == {"b": 1}
+
+    @pytest.mark.parametrize("run", [lambda _, use: use(), lambda sim, use: sim.gather(sim.task(use))])
+    @pytest.mark.parametrize(
+        "call",
+        [
+            lambda store: store.put("a", 1),
+            lambda store: store.submit_put("a", 1).result(),
+            lambda store: asyncio.run(store.aio.put("a", 1)),
+            lambda store: store.queue("a").put(1),
+            lambda store: store.lock("a").acquire(),
+            lambda store: store.watch("a", since=0),
+        ],
+    )
+    def test_nor_through_a_client_from_before_the_search(self, call: Callable[[kv.Client], object], run: Any) -> None:
+        """A worker's module may keep its client in a global or a cache."""
+        with testing.memory_store("jobs") as store:
+            with pytest.raises(ConfigError, match=r"not simulated.*global or a cache"):
+                explore(lambda sim: one_put(sim) or run(sim, lambda: call(store)), members=1, runs=1)
+            assert store.scan() == {}
 
     def test_a_threads_call_fails_the_run_although_its_error_is_swallowed(self) -> None:
         def scenario(sim: Sim) -> None:
