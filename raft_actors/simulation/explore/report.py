@@ -13,6 +13,7 @@ from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
+from raft_actors.kv.errors import LeaseEnded
 from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
 
 FAULTS_SHOWN_MAX: Final = 4
@@ -24,7 +25,11 @@ CALLS_MAY_FAIL: Final = (
     '"unknown" may still take effect. Or let the calls wait, with sim.connect(timeout_s=None). Call sim.faults.heal() '
     "before the final checks."
 )
-ONLY_SIMULATED: Final = "On Ray, play cannot kill or pause a task, so this list works only in a simulation."
+LEASES_MAY_END: Final = (
+    "A pause or a cut can outlast a lease, even with timeout_s=None. Catch raft_actors.OperationError around the "
+    "block that holds the lease, and do the work again."
+)
+ONLY_SIMULATED: Final = "This can happen on Ray, but there faults.play cannot kill or pause a task."
 MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
     "check_determinism=False."
@@ -91,7 +96,7 @@ def _error_lines(error: BaseException) -> list[str]:
 def _advice(result: TrialResult) -> list[str]:
     error = None if result.error is None or result.member_failure is not None else first_of(result.error)
     if isinstance(error, OperationError) and result.trial.faults:
-        return [CALLS_MAY_FAIL]
+        return [LEASES_MAY_END if isinstance(error, LeaseEnded) else CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
         return ["\n".join(notes[:WAITS_SHOWN_MAX])] if (notes := getattr(error, "__notes__", None)) else []
     return []

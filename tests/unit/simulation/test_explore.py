@@ -115,6 +115,23 @@ class TestFailures:
         tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
         assert tried == {"runs": 2, "faults": {"isolate": 2}}
 
+    def test_a_lease_that_ends_gets_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        def once(sim: Any) -> None:
+            store = sim.connect("ann", timeout_s=None)
+            with store.lock("l", ttl_s=5) as held:
+                sim.sleep(1)
+                store.put("a", 1, fence=held)
+
+        def again(sim: Any) -> None:
+            try:
+                once(sim)
+            except OperationError:
+                once(sim)
+
+        draw_always(monkeypatch, (0.5, 9, "isolate", "ann", {"held": True}))
+        assert "can outlast a lease, even with timeout_s=None" in str(failure_of(once, members=1))
+        assert explore(again, members=1, runs=1) == {"runs": 1, "faults": {"isolate": 1}}
+
     def test_a_stopped_member_is_reported_before_the_call_that_failed(self) -> None:
         failure = failure_of(lambda sim: sim.connect().submit(b"poison"), state_machine=Fragile, members=1)
         headline, _, member, own_error, *rest = str(failure).splitlines()
@@ -218,7 +235,7 @@ class TestAiming:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(schedule, "draw_aimed", draw_both_kills)
             failure = failure_of(scenario, members=1)
-        assert "task 'ann' is killed, and restarts\nOn Ray, play cannot" in str(failure)
+        assert "task 'ann' is killed, and restarts\nThis can happen on Ray, but" in str(failure)
         with pytest.raises(AssertionError, match="2 == 1"):
             exec(failure.code, {"scenario": scenario})
 
