@@ -13,7 +13,7 @@ from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
-from raft_actors.kv.errors import LeaseEnded
+from raft_actors.kv.errors import LeaseEnded, NotHeld
 from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
 
 FAULTS_SHOWN_MAX: Final = 4
@@ -96,7 +96,7 @@ def _error_lines(error: BaseException) -> list[str]:
 def _advice(result: TrialResult) -> list[str]:
     error = None if result.error is None or result.member_failure is not None else first_of(result.error)
     if isinstance(error, OperationError) and result.trial.faults:
-        return [LEASES_MAY_END if isinstance(error, LeaseEnded) else CALLS_MAY_FAIL]
+        return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
         return ["\n".join(notes[:WAITS_SHOWN_MAX])] if (notes := getattr(error, "__notes__", None)) else []
     return []
