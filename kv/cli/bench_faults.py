@@ -123,7 +123,7 @@ class Backend(ABC):
         return True
 
 
-Connect: TypeAlias = Callable[[str | None], kv.Client]
+Connect: TypeAlias = Callable[[str | None], "kv.Client"]
 """Returns a new client with this label, which stays open until the experiment has ended, even after Ctrl-C."""
 
 

@@ -103,9 +103,13 @@ def encode_forwarded(clock: RunClock, has_worked: bool, batch: RowBatch) -> byte
 
 
 def decode_forwarded(data: bytes) -> tuple[RunClock, bool, RowBatch]:
-    clock, has_worked, written, *rest = json.loads(data)
-    lines = [(frame, Lines(text.encode(), *counts)) for frame, text, *counts in written]
-    return RunClock(**clock), has_worked, RowBatch(lines, *rest)
+    """The reverse of `encode_forwarded`. Raises ValueError."""
+    try:
+        clock, has_worked, written, *rest = json.loads(data)
+        lines = [(frame, Lines(text.encode(), *counts)) for frame, text, *counts in written]
+        return RunClock(**clock), has_worked, RowBatch(lines, *rest)
+    except (AttributeError, RecursionError, TypeError) as rejection:
+        raise ValueError("forwarded rows are malformed: run one version of raft-actors everywhere") from rejection
 
 
 class OpenWork(Protocol):

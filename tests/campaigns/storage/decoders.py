@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from raft_actors.client.remote_recorder import RowBatch, decode_forwarded, encode_forwarded
 from raft_actors.core.entries import Genesis, Move
 from raft_actors.core.messages import (
     AppendEntries,
@@ -53,6 +54,8 @@ from raft_actors.protocol import entries as codec
 from raft_actors.protocol import peer_messages
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot, Superseded
+from raft_actors.recording.columns import Lines
+from raft_actors.recording.recorder import RunClock
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
 from tests.campaigns.storage.decoders_of_the_archive import ARCHIVE
 from tests.campaigns.storage.on_disk import ON_DISK
@@ -360,6 +363,11 @@ def _result_decoder(name: str, decode: Callable[[bytes], Any]) -> Decoder:
     return Decoder(name=f"result: {name}", decode=decode, errors=_REJECTED, samples=_RESULTS)
 
 
+_FORWARDED: Final = encode_forwarded(
+    RunClock(utc_start_ns=2, monotonic_start_ns=1, boot_id="boot"),
+    True,
+    RowBatch([("ops", Lines(b'{"op":["put"]}\n', 1, 0, None))], {"ops": 3}, "boot", 0, "client-1", False),
+)
 _STORE: Final = (
     _request_decoder(
         "put",
@@ -659,6 +667,7 @@ _STORE: Final = (
         errors=(error_cases.COMMAND_MALFORMED,),
         samples=(names.encode_declared(Declared(_SETTINGS, is_first_use=True)),),
     ),
+    Decoder(name="forwarded rows", decode=decode_forwarded, errors=(ValueError,), samples=(_FORWARDED,)),
     Decoder(name="row of fields", decode=unpack, errors=(ValueError,), samples=(pack(1, b"x", "y", None),)),
     Decoder(
         name="long row of fields", decode=unpack_many, errors=(ValueError,), samples=(pack_many([1, b"x", "y", None]),)

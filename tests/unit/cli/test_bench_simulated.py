@@ -224,10 +224,12 @@ def test_ctrl_c_ends_the_processes_of_the_seeds_and_leaves_no_file(tmp_path: Pat
 def test_chaos_does_not_warn_of_a_vacant_role(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", logger="raft_actors.faults")
     monkeypatch.setattr(bench_faults, "draw_series", lambda *_: [(0, 1, "kill", "leader"), (0.1, 1, "pause", "leader")])
     result = bench("bench --simulate --chaos 2 --rate 10", tmp_path)
     assert [row["kind"] for row in json.loads(result.stdout)] == ["kill"]
-    assert "skipped" not in caplog.text + result.stderr
+    assert [each.levelname for each in caplog.records if "skipped" in each.message] == ["INFO"]
+    assert "skipped" not in result.stderr
 
 
 @pytest.mark.usefixtures("figures")

@@ -84,7 +84,8 @@ def archived(recovery: RecoveryRecord | None = None) -> tuple[KeeperOnFakes, Any
 
 
 def with_an_empty_member(keeper: KeeperOnFakes, **listed: Any) -> KeeperOnFakes:
-    keeper.actors.listed, keeper.actors.says = running(FIRST, **listed), {FIRST: EMPTY | {"node_id": NODE.node_id}}
+    description = EMPTY | {"node_id": NODE.node_id, "node": NODE.address}
+    keeper.actors.listed, keeper.actors.says = running(FIRST, **listed), {FIRST: description}
     return keeper
 
 
