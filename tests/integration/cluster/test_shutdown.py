@@ -17,7 +17,7 @@ from raft_actors.cluster.caller import shutdown
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, PeerFailed, StorageError, UnknownStore
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
-from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process, leader_of
+from tests.support.cluster.world import FAST, actors_of, all_running, eventually, keeper_of, kill_process, leader_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -115,8 +115,10 @@ def test_a_shutdown_warns_if_no_member_has_data_any_more(
     assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
 
-def change_files(data_dir: str, how: str) -> None:
+def change_files(group_name: str, data_dir: str, how: str) -> None:
     """Replaces each member's newest log file by a copy, or truncates or deletes all that a start reads."""
+    eventually(lambda: all_running(group_name))
+    kv.membership(group_name).wait_for_all()  # a member that still reads its files would fail
     for directory in Path(data_dir).glob("*/[0-9]"):
         segments = sorted(directory.glob("*.seg"))
         if how == "replaced":
@@ -143,7 +145,7 @@ def test_a_store_whose_files_were_changed_resumes_with_every_write(
     store = kv.start(group_name, members=members, data_dir=data_dir, config=CONFIG)
     for number in range(40):
         if number == 30:
-            change_files(data_dir, how)
+            change_files(group_name, data_dir, how)
         store.put(f"key/{number}", number)
     kv.shutdown(group_name)
     store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
@@ -161,7 +163,7 @@ def test_an_idle_store_resumes_although_its_snapshots_and_all_its_log_files_were
         ray.get(ray.get_actor(peer_name(group_name, MemberId(member_id)), namespace=NAMESPACE).save_snapshot.remote())
     kv.shutdown(group_name)
     kv.start(group_name, data_dir=data_dir, config=CONFIG).put("last", 1)
-    change_files(data_dir, how)
+    change_files(group_name, data_dir, how)
     kv.shutdown(group_name)
     store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
     assert (store.get("large"), store.get("last")) == (bytes(100_000), 1)
