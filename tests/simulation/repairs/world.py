@@ -429,9 +429,7 @@ class World(ModelWorld):
         if group.committed is not self._committed:
             before, after = self._committed.configuration, group.committed.configuration
             self.former_voters |= {e.directory_id for e in before.voters() if not after.is_voter(e.directory_id)}
-            origins = {
-                target: self.origins[source] for source, target in after.moves if source in self.origins
-            } | self.origins
-            origins |= {member.member_id: group.directories[member.directory_id] for member in after.served()}
+            origins = self.origins | {each.member_id: group.directories[each.directory_id] for each in after.served()}
+            origins |= {target: origins[source] for source, target in after.moves if source in origins}
             self.origins = {member_id: each for member_id, each in origins.items() if after.find(member_id)}
             self._committed = group.committed
