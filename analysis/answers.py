@@ -199,7 +199,7 @@ def _outages(run: Run) -> Iterator[Finding]:
 def _who_waited(gap: Mapping[str, Any]) -> tuple[str, float]:
     """Returns "Reads" or "Writes" with the other kind's gap in ms, if that was under half as long; else "The store".
 
-    No client is named, because a gap of one client's reads may well be an election.
+    The result never blames a single client, because a gap in one client's reads may be caused by an election.
     """
     for subject, other_ms in (("Reads", gap["write_gap_ms"]), ("Writes", gap["read_gap_ms"])):
         if other_ms < gap["gap_ms"] / 2:

@@ -243,7 +243,7 @@ def entry(texts: pd.Series[Any], name: str) -> pd.Series[Any]:
 
 
 def parsed(texts: Iterable[object]) -> list[dict[str, Any]]:
-    """Parses cells of type json; a null gives an empty dict. One call for all cells is thrice as fast as one each."""
+    """Parses cells of type json; a null gives an empty dict. Parsing all cells in one call is 3 times faster."""
     objects: list[dict[str, Any]] = json.loads(
         f"[{','.join(text if isinstance(text, str) else '{}' for text in texts)}]"
     )

@@ -1,4 +1,4 @@
-"""A queue of jobs that loses none, and counts none twice, when a worker dies in the middle of one.
+"""A job queue that survives worker crashes: no job is lost, and no job is counted twice.
 
 `python docs/examples/jobs.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """

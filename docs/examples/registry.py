@@ -1,7 +1,7 @@
 """A registry that forgets who died: each worker's entry goes with its lease, and there is nothing to clean up.
 
-A worker that stalls or is cut off for longer than its lease loses its entry too, and does not register again. Its
-`is_ready` then returns False, so whoever supervises the workers can replace it.
+A worker that stalls or is cut off for longer than its lease loses its entry too, and does not register again. The
+worker's `is_ready` method then returns False, which tells a supervisor to replace that worker.
 
 `python docs/examples/registry.py` uses the Ray of this machine, or starts one; RAY_ADDRESS names another.
 """

@@ -124,8 +124,7 @@ def save_snapshot(
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    stand_ins.reject_in_crash_test("kv.admin.save_snapshot")
-    reject_real_store("kv.admin.save_snapshot")
+    _reject_in_simulation("kv.admin.save_snapshot")
     deadline = Deadline(timeout_s, SAVE_TIMEOUT_S)
     with (
         printed_progress(name, on_progress, "", lambda: "saved") as report,
@@ -232,8 +231,7 @@ def restore_snapshot(
         RecoveryRejected: No node can hold the first member, or the state could not be written there.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
-    reject_real_store("kv.admin.restore_snapshot")
+    _reject_in_simulation("kv.admin.restore_snapshot")
     check_group(name)
     code = _code_of(state_machine, config)
     given = to_options(archive=archive)
@@ -350,8 +348,7 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
         HeadUnreachable: Ray's head does not answer in time.
     """
     reject_uri("data_dir", data_dir)
-    stand_ins.reject_in_crash_test("kv.admin.plan_recovery")
-    reject_real_store("kv.admin.plan_recovery")
+    _reject_in_simulation("kv.admin.plan_recovery")
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
@@ -419,8 +416,7 @@ def recover(
             without `storage_path` recovers it without an archive.
         ArchiveRejected: Another cluster has acquired the store's archive in the meantime.
     """
-    stand_ins.reject_in_crash_test("kv.admin.recover")
-    reject_real_store("kv.admin.recover")
+    _reject_in_simulation("kv.admin.recover")
     if not force_new_cluster:
         raise ConfigError(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
@@ -489,8 +485,7 @@ def recover_from_archive(
         OperationError: The store has no archive.
         UnknownStore: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
-    stand_ins.reject_in_crash_test("kv.admin.recover_from_archive")
-    reject_real_store("kv.admin.recover_from_archive")
+    _reject_in_simulation("kv.admin.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise unknown_store(name)
@@ -665,3 +660,9 @@ class SavedStore:
             yield
         except Malformed as broken:
             raise self._reader.damaged(0, f"its state is malformed ({broken})") from broken
+
+
+def _reject_in_simulation(call: str) -> None:
+    """Raises under `crash_test` and `explore`, because this call would act on real files or on a real store."""
+    stand_ins.reject_in_crash_test(call)
+    reject_real_store(call)

@@ -71,7 +71,7 @@ class _Taker:
         return self.number // BLOCK_TAKERS
 
 
-class _Demand:
+class _Backlog:
     """The tokens that the waiters of a process want, and when the bucket can supply them. `_Takers.lock` guards it.
 
     It knows nothing of other processes, which can only make a wait longer.
@@ -139,7 +139,7 @@ class _Takers:
 
     def __init__(self, settings: Settings) -> None:
         self.lock = threading.RLock()
-        self.demand = _Demand(settings)
+        self.backlog = _Backlog(settings)
         self._takers: OrderedDict[_Taker, None] = OrderedDict()
         self._numbers = itertools.count()
         self._is_scarce = False
@@ -156,17 +156,17 @@ class _Takers:
         """Records that tokens are scarce. The rejected taker may ask again only if it is the first."""
         with self.lock:
             self._is_scarce = True
-            self.demand.record_rejection(taker.count, due_s, round_trip_s)
-            self.demand.add(taker)
+            self.backlog.record_rejection(taker.count, due_s, round_trip_s)
+            self.backlog.add(taker)
             taker.may_ask = taker is next(iter(self._takers))
 
     def is_late(self, taker: _Taker, now_s: float) -> bool:
         """Returns whether the taker's deadline comes before its tokens. If so, its tokens delay no other waiter."""
         with self.lock:
-            self.demand.add(taker)
-            if taker.may_ask or now_s + max(0.0, self.demand.least_wait_s(taker, now_s)) < taker.until_s:
+            self.backlog.add(taker)
+            if taker.may_ask or now_s + max(0.0, self.backlog.least_wait_s(taker, now_s)) < taker.until_s:
                 return False
-            self.demand.remove(taker)
+            self.backlog.remove(taker)
             return True
 
     def leave(self, taker: _Taker, tokens_left: int | None = None) -> None:
@@ -175,7 +175,7 @@ class _Takers:
         `tokens_left` is None if the taker has got no tokens.
         """
         with self.lock:
-            self.demand.remove(taker, is_served=tokens_left is not None)
+            self.backlog.remove(taker, is_served=tokens_left is not None)
             tokens_left = tokens_left or 0
             self._takers.pop(taker, None)
             if not self._takers:
@@ -231,7 +231,7 @@ class _RateLimiter(NamedHandle):
                 takers.record_rejection(taker, now_s + wait_s, round_trip_s=now_s - asked_s)
                 if now_s + wait_s > taker.until_s:
                     takers.leave(taker)
-                    if not takers.demand:
+                    if not takers.backlog:
                         raise
                     await self._read_settings(taker, takers)
                     raise self._rejection(taker, takers, wait_s) from None
@@ -251,7 +251,7 @@ class _RateLimiter(NamedHandle):
                 await self._read_settings(taker, takers)
                 raise self._rejection(taker, takers)
             now_s = self._calls.now_s()
-            is_rate_old = taker.until_s < math.inf and now_s >= takers.demand.read_s + POLL_S
+            is_rate_old = taker.until_s < math.inf and now_s >= takers.backlog.read_s + POLL_S
             if takers.is_late(taker, now_s) or is_rate_old:
                 await self._read_settings(taker, takers)
                 if takers.is_late(taker, self._calls.now_s()):
@@ -271,17 +271,17 @@ class _RateLimiter(NamedHandle):
         left_s = taker.until_s - now_s if taker.until_s else self._calls.timeout_s
         if left_s <= 0:
             return
-        takers.demand.read_s = now_s
+        takers.backlog.read_s = now_s
         with contextlib.suppress(ServiceUnavailable):
             stored = await self._stored_settings(min(POLL_S, left_s))
-            settings = takers.demand.settings = {**self._known_settings(), **stored}
+            settings = takers.backlog.settings = {**self._known_settings(), **stored}
             if taker.count > burst_of(settings):  # no wait would help
                 raise BURST_EXCEEDED.of(count=taker.count, burst=burst_of(settings))
 
     def _rejection(self, taker: _Taker, takers: _Takers, least_s: float = 0.0) -> Exception:
         """Returns the error for a late taker. Its next `take` will be last in the queue, so all waiters count."""
         with takers.lock:
-            wait_s = max(least_s, takers.demand.advised_wait_s(taker.count, self._calls.now_s()))
+            wait_s = max(least_s, takers.backlog.advised_wait_s(taker.count, self._calls.now_s()))
         return RATE_EXCEEDED.of(wait_ms=math.ceil(wait_s * 1000))
 
     async def _ask(self, taker: _Taker) -> int:

@@ -414,16 +414,16 @@ class Hub:
         readers.edits, self._member_with_topics = {}, member
         number = self._call_number = self._call_number + 1
         timeout_s = min([HOLD_MS / 1000 + LATE_S, *(inbox.call_timeout_s for inbox in refreshing)])
-        patience_s = self._patience_s()
+        time_budget_s = self._time_budget_s()
         may_wait = not self._has_missed_answer
         is_held = may_wait and not is_fresh
-        is_due = not is_held or patience_s > HOLD_MS / 1000
-        self._call = _Call(number, now_s + min(timeout_s, patience_s), is_fresh, is_held, is_due, len(members))
+        is_due = not is_held or time_budget_s > HOLD_MS / 1000
+        self._call = _Call(number, now_s + min(timeout_s, time_budget_s), is_fresh, is_held, is_due, len(members))
         positions = readers.positions()
         data = encode_call(WatchCall(self._process, number, base, is_fresh, positions, added, removed, may_wait))
         client.call(member, "watch", data, lambda answer: self._put(partial(self._answered, number, answer)))
 
-    def _patience_s(self) -> float:
+    def _time_budget_s(self) -> float:
         """Returns half of the seconds until the next reader gives up, which leaves the other half for other members.
 
         A reader whose time is over does not count: its short calls would starve the others on a slow network.
@@ -443,7 +443,7 @@ class Hub:
         self._has_missed_answer = True
         self._member_position += 1
         # In an idle store only the leader answers, so the pauses must leave time to ask every member.
-        pause_s = min(self._backoff.next_pause(), self._patience_s() / PAUSES_MIN)
+        pause_s = min(self._backoff.next_pause(), self._time_budget_s() / PAUSES_MIN)
         self._not_before_s = self._runtime.now_s() + pause_s
 
     def _answered(self, number: int, data: bytes | None) -> None:

@@ -57,10 +57,12 @@ class MachineDemand:
         self._is_renewed = True
         if plan.remaining_voters != self._voters:
             self._voters, self._known, self._useless, self._pause_s = plan.remaining_voters, None, set(), 0.0
+        sentences = list(plan.delays)
         if plan.shortage is None:
             self._cancel()
-        for_machine = () if plan.shortage is None else (self._request(plan.shortage, nodes),)
-        status = "; ".join((*plan.delays, *for_machine)) or None
+        else:
+            sentences.append(self._request(plan.shortage, nodes))
+        status = "; ".join(sentences) or None
         if status not in (None, self.status):
             LOG.warning("store=%s %s", self._group, status)
         self.status = status

@@ -39,7 +39,7 @@ def _awaits_successor(state: KeeperState, answers: Answers, member_id: MemberId)
     slow = [each for each, actor in answers.actor_states.items() if actor and actor.state == ALIVE]
     if answers.does_majority_run(state.configuration, slow):
         return member_id not in state.leaving
-    # A majority may run again in time for a move. Data that would be lost with its node waits for that to the last.
+    # A majority may run again in time for a move. A member on an ephemeral disk waits as long as it can.
     stops_in_s = next(node.stops_in_s for node in nodes if node.node_id == description["node_id"])
     is_persistent = description["goes_with"] is None
     return repairs.may_await_machine(stops_in_s) if is_persistent else stops_in_s >= repairs.LEAVE_S

@@ -453,11 +453,11 @@ class _Planner:
 
     def _delays_by_probes(self) -> Iterator[str]:
         """Says why voters stay on draining nodes although they have nowhere to go: a node has failed its probe."""
-        staying = [member.member_id for member in self._draining if not self._must_leave(member.member_id)]
+        waiting = [member.member_id for member in self._draining if not self._must_leave(member.member_id)]
         failed = next((node for node in self._situation.nodes if node.node_id in self._situation.problems), None)
-        if staying and failed is not None and self._is_stranded():
+        if waiting and failed is not None and self._is_stranded():
             yield (
-                f"a drain waits for {placement.members_named(staying)}, which the majority needs, because the node "
+                f"a drain waits for {placement.members_named(waiting)}, which the majority needs, because the node "
                 f"{failed.address} cannot take a member ({self._situation.problems[failed.node_id]}): fix that node, "
                 "or add another one"
             )

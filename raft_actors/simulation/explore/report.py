@@ -64,7 +64,7 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats:
 
 def message_of_flaw(flaw: AssertionError, code: str) -> str:
     """`flaw` is the failure of the checks in machine_check.py."""
-    headline = "the commands of the first run fail in other processes, which real members are"
+    headline = "the first run's commands fail when each member has its own process, as on Ray"
     return "\n\n".join([headline, str(flaw).rstrip(), MAY_NEED_A_PATCH, f"To repeat it:\n{code.rstrip()}"])
 
 

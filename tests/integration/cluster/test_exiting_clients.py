@@ -48,8 +48,9 @@ def work(group: str, label: str, folder: Path) -> None:
     for number in range(PUTS - 1):
         store.put(f"{label}/{number}", number)
     store.submit_put(f"{label}/unawaited", 0)
-    if "unhooked" in label:
-        time.sleep(0.5)  # the recorder's first call must not meet the exit
+    if "unhooked" in label:  # the recorder's first call must not meet the exit
+        recorder: Any = remote_recorder.find_recorder(group)
+        eventually(lambda: recorder._more_may_come and not recorder._sending.locked())
 
     @atexit.register
     def write_at_exit() -> None:

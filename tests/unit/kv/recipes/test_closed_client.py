@@ -119,7 +119,7 @@ def test_a_client_keeps_nothing_of_the_waits_that_have_ended(store: kv.Client) -
 def test_a_rate_limiter_call_queued_behind_another_client_ends_on_close(store: kv.Client, other: kv.Client) -> None:
     other.rate_limiter("x", per_s=0.001).take()
     first = in_background(other.rate_limiter("x").take)
-    until(lambda: any(takers.demand for takers in list(rate_limiter._takers.values())))
+    until(lambda: any(takers.backlog for takers in list(rate_limiter._takers.values())))
     second = in_background(store.rate_limiter("x").take)
     until(lambda: len(rate_limiter._takers[(REAL, "test"), "x"]._takers) == 2)
     store.close()
