@@ -31,6 +31,7 @@ from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.timeline import TimeSpan
 from raft_actors.archive.times import datetime_of
 from raft_actors.checks import checked, is_uri
+from raft_actors.client.redirection import reject_real_store
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
 from raft_actors.network.names import check_group, shell_command
@@ -196,6 +197,7 @@ def delete_archive(
         from raft_actors.kv import stand_ins  # noqa: PLC0415 - it imports Ray
 
         stand_ins.reject_in_crash_test("kv.admin.delete_archive")
+    reject_real_store("kv.admin.delete_archive")
     bucket = _bucket(name, storage_path, storage_options, is_read_only=False)
     announced: set[int] = set()
 

@@ -414,6 +414,7 @@ class TestEscapes:
             lambda: kv.shutdown("jobs"),
             lambda: kv.admin.restore_snapshot("jobs.backup", "jobs"),
             lambda: kv.admin.recover_from_archive("jobs"),
+            lambda: kv.admin.delete_archive("jobs", storage_path="no-such-archive"),
             lambda: raft_actors.connect("jobs"),
             lambda: raft_actors.start("jobs", Bank),
             lambda: raft_actors.Group("jobs"),
