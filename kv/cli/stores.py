@@ -331,14 +331,15 @@ def _wait_for_restart(common: Common, before: MemberStatus, deadline: Deadline) 
 def _wait_for_server(common: Common, member_id: int, deadline: Deadline) -> str | None:
     """Waits until the member is ready. Returns why it is not, after a timeout or if its server keeps failing."""
     from raft_actors.cluster.caller.member_work import MemberWork
-    from raft_actors.cluster.caller.readiness import KEEPS_FAILING, why_not_ready
+    from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
 
     work = MemberWork(common.name, MemberId(member_id))
+    readiness = Readiness(common.name)
     status = kv.status(common.name)
     # Without a leader, the member cannot learn what is committed.
     commit_index = next((each.commit_index or 0 for each in status.members if each.id == status.leader), 0)
     with showing_progress() as on_progress:
-        while (why := why_not_ready(common.name, MemberId(member_id), commit_index, deadline.at_s)) is not None:
+        while (why := readiness.why_not(MemberId(member_id), commit_index, deadline.at_s)) is not None:
             if deadline.has_passed or why.startswith(KEEPS_FAILING):
                 return f"member {member_id} cannot serve clients yet ({why})"
             on_progress(f"restarting: {work.poll(deadline) or why}")

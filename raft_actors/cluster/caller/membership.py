@@ -37,7 +37,7 @@ from raft_actors.cluster.actors import ask_members, ask_membership, members_with
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
-from raft_actors.cluster.caller.readiness import KEEPS_FAILING, why_not_ready
+from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
 from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey
 from raft_actors.cluster.placement import names
@@ -311,6 +311,7 @@ class Members:
         """Waits until the voters are on `spread` machines, and no member is moving."""
         reported = ""
         work: dict[MemberId, MemberWork] = {}
+        readiness = Readiness(self._group)
         while True:
             with _outcome_unknown_if(True):
                 view = self._view(deadline.at_s)
@@ -323,7 +324,7 @@ class Members:
                 its_work = work.setdefault(joining.member_id, MemberWork(self._group, joining.member_id))
                 sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
                 # The keeper promotes the member only once it is ready.
-                if joining.lag is not None and (why := why_not_ready(self._group, joining.member_id, 0, deadline.at_s)):
+                if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline.at_s)):
                     sentence += f"; {why}"
             if sentence != reported:
                 report(sentence)
@@ -669,13 +670,14 @@ class Members:
         `TransferFailed` at the deadline.
         """
         leader, commit_index = view.leader, view.commit_index
+        readiness = Readiness(self._group)
         while True:
             voters = [each for each in view.members if each.voter and each.member_id != leader]
             voters = [each for each in voters if to in (None, each.member_id)]
             voters.sort(key=lambda each: (each.lag, each.silent_ms))
             reasons = []
             for voter in (each for each in voters if not each.is_down):
-                if (why := why_not_ready(self._group, voter.member_id, commit_index, deadline_s)) is None:
+                if (why := readiness.why_not(voter.member_id, commit_index, deadline_s)) is None:
                     return voter.directory_id
                 reasons.append(f"member {voter.member_id}: {why}")
             if not reasons:
@@ -735,6 +737,7 @@ class Members:
         """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
         reported = ""
         work = MemberWork(self._group, new)
+        readiness = Readiness(self._group)
         with _outcome_unknown_if(True):
             commit_index = self._view(deadline.at_s).commit_index
         ready: set[DirectoryId | None] = set()
@@ -746,7 +749,7 @@ class Members:
                     voters = [self._find_member(new, deadline.at_s)]
             if (member := next((each for each in voters if each.directory_id not in ready), None)) is None:
                 return
-            if (why := why_not_ready(self._group, member.member_id, commit_index, deadline.at_s)) is None:
+            if (why := readiness.why_not(member.member_id, commit_index, deadline.at_s)) is None:
                 ready.add(member.directory_id)
                 continue
             sentence = f"waiting for member {member.member_id}: {work.poll(deadline) or why}"

@@ -21,16 +21,26 @@ ANSWER_S_MAX: Final = 2.0
 """The wait for the server's answer ends at the caller's deadline, within these bounds."""
 
 
-def why_not_ready(group: str, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
-    """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
-    timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline_s - time.monotonic()))
-    server = ask(server_name(group, member_id), "status", timeout_s=timeout_s)
-    if server is None:
-        return "its server does not answer"
-    if is_ready(server["applied_index"] if server["attached"] else None, commit_index):
-        return None
-    if server["attached"]:
-        return f"its server has applied {server['applied_index']} of {commit_index} log entries"
-    if server["failure"]:
+class Readiness:
+    """The questions of one wait."""
+
+    def __init__(self, group: str) -> None:
+        self._group = group
+        self._first_failure_counts: dict[MemberId, int] = {}
+
+    def why_not(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
+        """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
+        timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline_s - time.monotonic()))
+        server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
+        if server is None:
+            return "its server does not answer"
+        if is_ready(server["applied_index"] if server["attached"] else None, commit_index):
+            return None
+        if server["attached"]:
+            return f"its server has applied {server['applied_index']} of {commit_index} log entries"
+        if not server["failure"]:
+            return f"its server is not ready: {server['error'] or 'it is starting'}"
+        # The user may have fixed the cause just before this wait, so only a further failure shows that it remains.
+        if server["failure_count"] == self._first_failure_counts.setdefault(member_id, server["failure_count"]):
+            return f"its server tries again after this error: {server['failure']}"
         return f"{KEEPS_FAILING}: {server['failure']}"
-    return f"its server is not ready: {server['error'] or 'it is starting'}"

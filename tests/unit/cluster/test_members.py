@@ -13,6 +13,7 @@ import pytest
 from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller import membership
 from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.caller.readiness import Readiness
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
@@ -40,7 +41,7 @@ from tests.support.core.several import add, add_empty_slot, promote, remove
 def loading(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """The members whose servers are not ready."""
     members: set[int] = set()
-    monkeypatch.setattr(membership, "why_not_ready", lambda _, each, *__: "it loads" if each in members else None)
+    monkeypatch.setattr(Readiness, "why_not", lambda _, each, *__: "it loads" if each in members else None)
     return members
 
 

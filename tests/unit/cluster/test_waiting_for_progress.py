@@ -246,9 +246,18 @@ def test_wait_for_all_stops_waiting_for_a_voter_whose_peer_goes_down(member: Slo
 
 
 def test_a_server_that_keeps_failing_is_not_waited_for(member: SlowMember) -> None:
-    member.server_at = lambda _: {"attached": False, "failure": "KeyError in restore"}
-    with pytest.raises(MembershipError, match="KeyError in restore"):
+    member.server_at = lambda now_s: {"attached": False, "failure": "KeyError in restore", "failure_count": now_s // 4}
+    with pytest.raises(MembershipError, match="keeps failing: KeyError in restore"):
         member.join(math.inf)
+
+
+def test_a_server_whose_error_was_fixed_before_the_call_is_waited_for(member: SlowMember) -> None:
+    member.now_s, member.status_at, ready = WORK_S, (lambda _: {}), member.server_at
+    restoring = {"attached": False, "failure": "KeyError in restore", "failure_count": 5}
+    member.server_at = lambda now_s: restoring if now_s < WORK_S + 20 else ready(now_s)
+    member.join(USE_DEFAULT)
+    assert member.now_s == WORK_S + 20
+    assert member.lines[-1].endswith("tries again after this error: KeyError in restore")
 
 
 def test_a_new_member_that_falls_further_behind_makes_no_progress(member: SlowMember) -> None:
