@@ -6,8 +6,8 @@ For example, a candidate calls `request_vote`:
 2. The engine calls the pure Raft core, in which `handle_request_vote` (core/election.py) decides.
 3. The engine holds the reply back until the vote is on disk. `request_vote` then returns the reply.
 
-The other methods serve the member's server, the keeper and operators. Some are named after those of Ruaft, the Rust
-library that this project re-creates.
+The docstring of `RayPeer` lists the other methods. Some are named after those of Ruaft, the Rust library that this
+project re-creates.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.event_journal import PeerEvent
 from raft_actors.peer.listener import ServerListener
+from raft_actors.peer.maintenance import MaintainablePeer
 from raft_actors.peer.node_environment import NodeEnvironment
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import OwnRow, PeerDescription, ProcessRow
@@ -52,8 +53,30 @@ from raft_actors.storage.inspection import ephemeral_scope, member_path
 from raft_actors.system import boot_id
 
 
-class RayPeer(Peer):
-    """One Raft peer as a Ray actor. It also has the methods of `Peer`."""
+class RayPeer(MaintainablePeer):
+    """One Raft peer as a Ray actor. Its calls, by caller, are below. Those that are not in this file are in peer.py,
+    and those marked * are in maintenance.py.
+
+    Other peers
+        Raft:               request_vote, append_entries, install_snapshot, read_snapshot
+        beyond the paper:   hello, join, report_hashes, supersede, is_restorable
+    The user
+        Ruaft's interface:  start, get_state, verify_authority, save_snapshot, kill
+        `status`, `doctor`: describe, status, hung_call
+        a backup:           snapshot_header, read_snapshot, provenance, state_header
+        a shutdown:         check_files*, propose, shorten_replay*, close_log*, save_final_snapshot*,
+                            has_commands_after*, await_followers*, drain_archive*, end_archive*
+        a start or restart: opened_log*, restart
+        a change of members or of the archive's settings: membership, ask
+    The server, which sends its proposals and reads through a socket instead (listener.py)
+        socket_address, peer_ended, read_snapshot, take_slice
+    The keeper
+        a start:            bootstrap, made_with
+        its checks:         describe, membership
+        a repair or drain:  ask, renew_snapshot*, leave, kill
+    The recorder
+        status, events, run_time, rows
+    """
 
     # -- Raft's three calls --------------------------------------------------------------------------------------------
     # Each takes an encoded request in fragments, and returns the encoded reply, or None if there is no reply. The
@@ -151,30 +174,9 @@ class RayPeer(Peer):
                 bytes_max=bytes_max,
             )
         answer = self.propose(entry)
-        match answer:
-            case application_messages.Started() | application_messages.NotLeader():
-                return answer
-            case None:
-                raise OperationError(
-                    "the peer did not answer in time, so the command may be in the log: "
-                    "check whether it was applied before you send it again",
-                    outcome="unknown",
-                )
-            case application_messages.LogFull(is_disk=is_disk, why=why):
-                raise (DiskFull if is_disk else LogFull)(
-                    f"nothing was appended: {why}; free some space on that member, then try again"
-                )
-            case application_messages.Superseded(why=why):
-                raise Superseded(why)
-            case application_messages.AwaitingFirstSnapshot(why=why):
-                raise OperationError(f"nothing was appended: {why}; try again later")
-            case application_messages.InDoubt():
-                raise OperationError(f"nothing was appended, because {answer.why}; {answer.advice}")
-            case _:
-                raise OperationError(
-                    f"nothing was appended, because the leader cannot accept a command now ({type(answer).__name__}); "
-                    "try again later"
-                )
+        if isinstance(answer, application_messages.Started | application_messages.NotLeader):
+            return answer
+        raise _error_of_proposal(answer)
 
     @ray.method(concurrency_group="verify")
     def verify_authority(self) -> application_messages.ReadAt | application_messages.NotLeader:
@@ -249,16 +251,16 @@ class RayPeer(Peer):
     def __repr__(self) -> str:
         return f"RaftPeer({self._member})"
 
-    # These methods of `Peer` run in a concurrency group too.
+    # These inherited methods run in a concurrency group too.
     peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
-    check_files = ray.method(concurrency_group="snapshots")(Peer.check_files)
+    check_files = ray.method(concurrency_group="snapshots")(MaintainablePeer.check_files)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
-    shorten_replay = ray.method(concurrency_group="save")(Peer.shorten_replay)
+    shorten_replay = ray.method(concurrency_group="save")(MaintainablePeer.shorten_replay)
     # Not in "save", whose one thread may still wait for a snapshot that the shutdown has given up.
-    await_followers = ray.method(concurrency_group="ask")(Peer.await_followers)
+    await_followers = ray.method(concurrency_group="ask")(MaintainablePeer.await_followers)
     ask = ray.method(concurrency_group="ask")(Peer.ask)
-    end_archive = ray.method(concurrency_group="ask")(Peer.end_archive)
+    end_archive = ray.method(concurrency_group="ask")(MaintainablePeer.end_archive)
 
     def kill(self, timeout_s: float = 10.0) -> None:
         """Ruaft's `kill`: shut down cleanly, raise any recorded failures, then exit the process."""
@@ -300,6 +302,32 @@ ANSWER_S: Final = 0.2
 """Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
 LEAVE_S: Final = 5.0
 """Seconds to wait for Ray to kill this process before it exits by itself."""
+
+
+def _error_of_proposal(answer: application_messages.ProposeAnswer | None) -> OperationError:
+    """Returns the error that `RayPeer.start` raises if its proposal was rejected, or had no answer in time."""
+    match answer:
+        case None:
+            return OperationError(
+                "the peer did not answer in time, so the command may be in the log: "
+                "check whether it was applied before you send it again",
+                outcome="unknown",
+            )
+        case application_messages.LogFull(is_disk=is_disk, why=why):
+            return (DiskFull if is_disk else LogFull)(
+                f"nothing was appended: {why}; free some space on that member, then try again"
+            )
+        case application_messages.Superseded(why=why):
+            return Superseded(why)
+        case application_messages.AwaitingFirstSnapshot(why=why):
+            return OperationError(f"nothing was appended: {why}; try again later")
+        case application_messages.InDoubt():
+            return OperationError(f"nothing was appended, because {answer.why}; {answer.advice}")
+        case _:
+            return OperationError(
+                f"nothing was appended, because the leader cannot accept a command now ({type(answer).__name__}); "
+                "try again later"
+            )
 
 
 def _exit_permanently(me: Any) -> None:

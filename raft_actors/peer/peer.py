@@ -1,8 +1,8 @@
-"""`Peer`: the lifecycle of one Raft peer, from opening its data directory to failure or shutdown.
+"""`Peer`: the lifecycle of one Raft peer, from opening its data directory to its shutdown, and Ruaft's interface.
 
-actor.py exposes this class to Ray. A peer with an empty directory stays uninitialised until it receives the *genesis*,
-the log's first record, by `bootstrap` or `join`. A running peer passes its calls to a `Runtime`, which owns the daemon
-threads (runtime.py). The states are:
+actor.py exposes this class to Ray, and lists who calls what. A peer with an empty directory stays uninitialised until
+it receives the *genesis*, the log's first record, by `bootstrap` or `join`. A running peer passes its calls to a
+`Runtime`, which owns the daemon threads (runtime.py). The states are:
 
     starting -> uninitialised -> running   ("recovering" while its own log does not list its directory)
         any  -> failed     broken invariant, damage, a dead daemon: says why, answers questions, runs again only when
@@ -51,12 +51,11 @@ from raft_actors.errors import (
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.daemons.disk import Writer, close_storage
-from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE, FAILING, DiskFault, WriteWatch, error_number
+from raft_actors.peer.disk_faults import FAILING, DiskFault, WriteWatch, error_number
 from raft_actors.peer.engine import CHECK_VARIABLE, PeerEngine
 from raft_actors.peer.environment import Environment, PeerOptions, Ports
 from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.membership import Membership, well_formed
-from raft_actors.peer.replays import OpenedLog, has_commands_after
 from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS
 from raft_actors.peer.runtime import Runtime
 from raft_actors.peer.snapshots import NotSaved, Saved
@@ -79,7 +78,6 @@ from raft_actors.retry import Backoff
 from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.files import ReadCounter
 from raft_actors.storage.interface import Storage
-from raft_actors.storage.wal import FileStorage
 
 if TYPE_CHECKING:
     from raft_actors.peer.upload.daemon import UploadDaemon
@@ -500,42 +498,27 @@ class Peer:
         archive = None if (runtime := self.runtime) is None else runtime.engine.archive
         return b"" if archive is not None and archive.confirms(b"".join(data)) else None
 
-    # -- calls of the server, the keeper and operators -----------------------------------------------------------------
+    # -- Ruaft's interface ---------------------------------------------------------------------------------------------
+    # `kill` is above. `start` and `verify_authority` (actor.py) build on `propose` and `read`.
 
-    def running(self) -> Runtime | application_messages.NotReady:
-        """Returns the runtime that handles the server's messages, or the reason why it must retry."""
-        if (runtime := self.runtime) is not None and self._status.state is not PeerState.FAILED:
-            return runtime
-        with self._lock:
-            return not_running(self._options.member_id, self._status.state, self._status.error)
+    def get_state(self) -> tuple[int, bool]:
+        """Ruaft's `get_state`: returns (term, is leader), which may already be stale; (0, False) when not running."""
+        runtime = self.runtime
+        if runtime is None:
+            return 0, False
+        state = runtime.engine.state
+        return state.current_term, state.role is Role.LEADER
 
     def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ProposeAnswer | None:
+        """Append an entry if this peer leads, without waiting for its commit. Returns None on timeout."""
         data = as_bytes(data, "proposal")
         runtime = self.runtime
         return application_messages.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
 
     def read(self, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ReadAnswer | None:
+        """Confirm with a majority that this peer leads (ReadIndex, dissertation §6.4). Returns None on timeout."""
         runtime = self.runtime
         return application_messages.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
-
-    def membership(self) -> Membership | application_messages.NotLeader | None:
-        """Returns the confirmed leader's view of the members; None if no majority confirmed in time."""
-        runtime = self.runtime
-        return application_messages.NotLeader(leader=None) if runtime is None else runtime.membership(ASK_TIMEOUT_MS)
-
-    def ask(
-        self, question: Callable[..., Question], timeout_s: float
-    ) -> Answer | application_messages.NotLeader | None:
-        """Send a request to the Raft core of the leader, such as `partial(TransferRequested, to=directory_id)`.
-
-        Returns None on timeout: the request may be done or still running. Raises `ConfigError` if it is malformed.
-        """
-        asked = well_formed(question(question_id=0, now_ms=0))
-        runtime = self.runtime
-        if runtime is None:
-            return application_messages.NotLeader(leader=None)
-        rebuilt = partial(replace, asked)  # no caller-supplied code runs on the engine thread
-        return runtime.ask(rebuilt, int(timeout_s * 1000))
 
     def save_snapshot(self, timeout_s: float = 60.0) -> int:
         """Ruaft's `save_snapshot`: ensure that a snapshot covers everything this member knows to be committed.
@@ -560,81 +543,35 @@ class Peer:
                     outcome="unknown",
                 )
 
-    def renew_snapshot(self, after: int) -> bool:
-        """Returns whether this peer has taken a snapshot beyond the index `after`, and has read it back. If not, begins
-        to do so. The keeper asks the leader until the answer is True, before it replaces a member with a bad disk."""
+    # -- calls of the server and the keeper ----------------------------------------------------------------------------
+
+    def running(self) -> Runtime | application_messages.NotReady:
+        """Returns the runtime that handles the server's messages, or the reason why it must retry."""
+        if (runtime := self.runtime) is not None and self._status.state is not PeerState.FAILED:
+            return runtime
+        with self._lock:
+            return not_running(self._options.member_id, self._status.state, self._status.error)
+
+    def membership(self) -> Membership | application_messages.NotLeader | None:
+        """Returns the confirmed leader's view of the members; None if no majority confirmed in time."""
         runtime = self.runtime
-        return runtime is not None and runtime.renew_snapshot(LogIndex(int(after)))
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.membership(ASK_TIMEOUT_MS)
 
-    def check_files(self) -> str | None:
-        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer cannot
-        tell. The peer then begins to write another snapshot, except for `DIRECTORY_GONE` and `DIRECTORY_EMPTY`."""
-        if self._status.state is PeerState.UNINITIALISED:
-            return DIRECTORY_EMPTY
-        runtime, storage = self.runtime, self._storage
-        if runtime is None or storage is None:
-            return None
-        stored = runtime.engine.snapshots.stored
-        index = LogIndex(0) if stored is None else stored.last.index
-        try:
-            if isinstance(storage, FileStorage) and not storage.is_in_place():
-                return DIRECTORY_GONE
-            if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
-                # That snapshot needs a new entry, whose write restores the last segment. It covers the earlier ones.
-                if not runtime.engine.snapshots.renewal_index:  # else each check would postpone the snapshot
-                    runtime.renew_snapshot(runtime.engine.state.log.last.index)
-                return f"its data directory has lost all or a part of {', '.join(missing)}"
-        except OSError as failure:
-            return f"its data directory cannot be read ({failure})"
-        return None if stored is None else runtime.check_snapshot(index)
+    def ask(
+        self, question: Callable[..., Question], timeout_s: float
+    ) -> Answer | application_messages.NotLeader | None:
+        """Send a request to the Raft core of the leader, such as `partial(TransferRequested, to=directory_id)`.
 
-    def shorten_replay(self, timeout_s: float) -> None:
-        """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""
-        if (runtime := self.runtime) is not None:
-            runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
-
-    def close_log(self, closed_s: float, archive_index: int = 0) -> object:
-        """Before a shutdown: see `PeerEngine.close_log`. Returns its `ClosedLog`, False if this peer has failed, and
-        None if it has no answer yet."""
-        if self._status.state is PeerState.FAILED:
-            return False
-        for_ms, index = int(closed_s * 1000), int(archive_index)
-        return self._ask_engine(lambda engine: engine.close_log(for_ms, index))
-
-    def save_final_snapshot(self, index: int) -> object:
-        """Before a shutdown: see `ReplayGuard.save`."""
-        covered = LogIndex(int(index))
-        return self._ask_engine(lambda engine: engine.replays.save(covered))
-
-    def has_commands_after(self, index: int) -> bool:
-        """Whether this peer runs, and its log has a command after `index`."""
-        after = int(index)
-        return self._ask_engine(lambda engine: has_commands_after(engine.state.log, after)) is True
-
-    def opened_log(self) -> OpenedLog | None:
-        """Returns what this process found on its disk; None for the store, or while this peer does not run."""
-        return None if (runtime := self.runtime) is None else runtime.engine.opened_log
-
-    def await_followers(self, timeout_s: float) -> None:
-        """Before a shutdown: if this peer leads, wait until the followers that keep up hold its log, or for
-        `timeout_s`."""
-        if (runtime := self.runtime) is not None:
-            runtime.await_followers(int(timeout_s * 1000))
-
-    def end_archive(self, timeout_s: float, closed_s: float, verifies: bool = False) -> bool:
-        """Before a shutdown: reject writes for `closed_s`. If a majority confirms that this peer leads, upload its
-        whole log, check the archive, and mark the orderly end. Returns whether it has. Raises `FlushFailed` and
-        `Superseded`.
-
-        `verifies`: the check reads the archive's newest restore point back, instead of only listing its objects.
+        Returns None on timeout: the request may be done or still running. Raises `ConfigError` if it is malformed.
         """
-        uploads = self._uploads
-        return uploads is not None and uploads.end(timeout_s, closed_s, verifies=verifies)
+        asked = well_formed(question(question_id=0, now_ms=0))
+        runtime = self.runtime
+        if runtime is None:
+            return application_messages.NotLeader(leader=None)
+        rebuilt = partial(replace, asked)  # no caller-supplied code runs on the engine thread
+        return runtime.ask(rebuilt, int(timeout_s * 1000))
 
-    def drain_archive(self, timeout_s: float) -> None:
-        """Before the node leaves: if this peer leads or has just led, upload what it knows to be committed."""
-        if (uploads := self._uploads) is not None:
-            uploads.drain(timeout_s)
+    # -- snapshots, for other peers, the server and backups ------------------------------------------------------------
 
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         runtime = self.runtime
@@ -664,14 +601,6 @@ class Peer:
 
     # -- status --------------------------------------------------------------------------------------------------------
 
-    def get_state(self) -> tuple[int, bool]:
-        """Returns (term, is leader), which may already be stale; (0, False) when not running."""
-        runtime = self.runtime
-        if runtime is None:
-            return 0, False
-        state = runtime.engine.state
-        return state.current_term, state.role is Role.LEADER
-
     def describe(self) -> OwnDescription:
         """Returns this peer's identity, lifecycle state and configuration."""
         with self._lock:
@@ -691,10 +620,6 @@ class Peer:
         return {**self.describe(), **running}
 
     # -- inside -------------------------------------------------------------------------------------------------------
-
-    def _ask_engine(self, question: Callable[[PeerEngine], object]) -> object:
-        """Returns the result of `question`; None if this peer does not run, or its engine is late."""
-        return None if (runtime := self.runtime) is None else runtime.query(question, ASK_TIMEOUT_MS)
 
     def _write_fault(self) -> tuple[DiskFault | None, str | None]:
         """Returns the fault of a write that hangs, or of snapshots that fail, and the error for `status`."""

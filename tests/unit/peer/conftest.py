@@ -11,7 +11,7 @@ import pytest
 from raft_actors.config import RaftConfig
 from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import PeerOptions
-from raft_actors.peer.peer import Peer
+from raft_actors.peer.maintenance import MaintainablePeer
 from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S
 from tests.unit.peer.node import ONE, QUIET, Begin, Node
@@ -20,11 +20,11 @@ from tests.unit.peer.node import ONE, QUIET, Begin, Node
 @pytest.fixture
 def begin() -> Iterator[Begin]:
     """Yields a function that starts a peer. Teardown kills each peer and ignores its failures."""
-    begun: list[tuple[Peer, Node]] = []
+    begun: list[tuple[MaintainablePeer, Node]] = []
 
-    def begin(node: Node, config: RaftConfig = QUIET, *, faults: bool = False) -> Peer:
+    def begin(node: Node, config: RaftConfig = QUIET, *, faults: bool = False) -> MaintainablePeer:
         options = PeerOptions(group=GROUP, member_id=ONE, config=config, faults=faults)
-        peer = Peer(options, node, rng=random.Random(1))
+        peer = MaintainablePeer(options, node, rng=random.Random(1))
         begun.append((peer, node))
         return peer
 

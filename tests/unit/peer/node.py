@@ -16,6 +16,7 @@ from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
 from raft_actors.errors import PeerFailed
 from raft_actors.peer.environment import Done, Transport
+from raft_actors.peer.maintenance import MaintainablePeer
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.runtime import Runtime
 from raft_actors.protocol import application_messages
@@ -168,7 +169,7 @@ class Link(Application):
         self.answered.put((number, answer))
 
 
-Begin = Callable[..., Peer]
+Begin = Callable[..., MaintainablePeer]
 
 
 def runtime_of(peer: Peer) -> Runtime:
@@ -199,7 +200,7 @@ def failures_of(peer: Peer) -> list[str]:
     return failures
 
 
-def leading(begin: Begin, node: Node) -> Peer:
+def leading(begin: Begin, node: Node) -> MaintainablePeer:
     """Returns a lone leader whose application has applied one command."""
     peer = begin(node, QUICK)
     wait_for_state(peer, "uninitialised")

@@ -25,7 +25,7 @@ from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.errors import BucketError, FlushFailed, PeerFailed, SnapshotDamaged, Superseded
 from raft_actors.peer.environment import Done, PeerOptions
-from raft_actors.peer.peer import Peer
+from raft_actors.peer.maintenance import MaintainablePeer
 from raft_actors.peer.snapshots.manager import RELEASE_SHARE
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AwaitingFirstSnapshot, Epoch, ShuttingDown, Started
@@ -74,7 +74,7 @@ class Member(Node):
         super().__init__(genesis(1, 2, 3))
         self.disk.directory_id = directory_id(number)
         self.group, self.id = group, MemberId(number)
-        self.peer: Peer | None = None
+        self.peer: MaintainablePeer | None = None
         self.application = Application()
 
     def open_storage(self, reading: object = None) -> MemoryStorage:
@@ -98,7 +98,7 @@ class Member(Node):
 
     def start(self) -> None:
         options = PeerOptions(group=GROUP, member_id=self.id, config=CONFIG, archive=self.group.options)
-        peer = Peer(options, self, rng=random.Random(self.id))
+        peer = MaintainablePeer(options, self, rng=random.Random(self.id))
         wait_for_state(peer, "running")
         self.peer, self.application, epoch = peer, Application(), Epoch(os.urandom(16))
         self.application.gives = runtime_of(peer).slice_arrived

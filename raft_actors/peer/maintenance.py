@@ -1,0 +1,108 @@
+"""A peer's calls for maintenance: a repair, a shutdown, a drain, and the archive's last upload.
+
+Raft needs none of them. For example, before `kv.shutdown` stops the members, it calls `await_followers` on the leader,
+so that the followers' directories hold the whole log too. The callers are in cluster/caller and cluster/keeper.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raft_actors.core.types import LogIndex
+from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.peer import Peer
+from raft_actors.peer.replays import OpenedLog, has_commands_after
+from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS
+from raft_actors.peer.status import PeerState
+from raft_actors.storage.wal import FileStorage
+
+
+class MaintainablePeer(Peer):
+    """A `Peer` with the calls for maintenance. They too may be called in every state and from any thread."""
+
+    # -- a repair ------------------------------------------------------------------------------------------------------
+
+    def renew_snapshot(self, after: int) -> bool:
+        """Returns whether this peer has taken a snapshot beyond the index `after`, and has read it back. If not, begins
+        to do so. The keeper asks the leader until the answer is True, before it replaces a member with a bad disk."""
+        runtime = self.runtime
+        return runtime is not None and runtime.renew_snapshot(LogIndex(int(after)))
+
+    # -- a shutdown, and the start after it ----------------------------------------------------------------------------
+
+    def check_files(self) -> str | None:
+        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer cannot
+        tell. The peer then begins to write another snapshot, except for `DIRECTORY_GONE` and `DIRECTORY_EMPTY`."""
+        if self._status.state is PeerState.UNINITIALISED:
+            return DIRECTORY_EMPTY
+        runtime, storage = self.runtime, self._storage
+        if runtime is None or storage is None:
+            return None
+        stored = runtime.engine.snapshots.stored
+        index = LogIndex(0) if stored is None else stored.last.index
+        try:
+            if isinstance(storage, FileStorage) and not storage.is_in_place():
+                return DIRECTORY_GONE
+            if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
+                # That snapshot needs a new entry, whose write restores the last segment. It covers the earlier ones.
+                if not runtime.engine.snapshots.renewal_index:  # else each check would postpone the snapshot
+                    runtime.renew_snapshot(runtime.engine.state.log.last.index)
+                return f"its data directory has lost all or a part of {', '.join(missing)}"
+        except OSError as failure:
+            return f"its data directory cannot be read ({failure})"
+        return None if stored is None else runtime.check_snapshot(index)
+
+    def shorten_replay(self, timeout_s: float) -> None:
+        """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""
+        if (runtime := self.runtime) is not None:
+            runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
+
+    def close_log(self, closed_s: float, archive_index: int = 0) -> object:
+        """Before a shutdown: see `PeerEngine.close_log`. Returns its `ClosedLog`, False if this peer has failed, and
+        None if it has no answer yet."""
+        if self._status.state is PeerState.FAILED:
+            return False
+        for_ms, index = int(closed_s * 1000), int(archive_index)
+        return self._ask_engine(lambda engine: engine.close_log(for_ms, index))
+
+    def save_final_snapshot(self, index: int) -> object:
+        """Before a shutdown: see `ReplayGuard.save`."""
+        covered = LogIndex(int(index))
+        return self._ask_engine(lambda engine: engine.replays.save(covered))
+
+    def has_commands_after(self, index: int) -> bool:
+        """Whether this peer runs, and its log has a command after `index`."""
+        after = int(index)
+        return self._ask_engine(lambda engine: has_commands_after(engine.state.log, after)) is True
+
+    def opened_log(self) -> OpenedLog | None:
+        """Returns what this process found on its disk; None for the store, or while this peer does not run."""
+        return None if (runtime := self.runtime) is None else runtime.engine.opened_log
+
+    def await_followers(self, timeout_s: float) -> None:
+        """Before a shutdown: if this peer leads, wait until the followers that keep up hold its log, or for
+        `timeout_s`."""
+        if (runtime := self.runtime) is not None:
+            runtime.await_followers(int(timeout_s * 1000))
+
+    # -- the archive, before a shutdown or a drain ---------------------------------------------------------------------
+
+    def end_archive(self, timeout_s: float, closed_s: float, verifies: bool = False) -> bool:
+        """Before a shutdown: reject writes for `closed_s`. If a majority confirms that this peer leads, upload its
+        whole log, check the archive, and mark the orderly end. Returns whether it has. Raises `FlushFailed` and
+        `Superseded`.
+
+        `verifies`: the check reads the archive's newest restore point back, instead of only listing its objects.
+        """
+        uploads = self._uploads
+        return uploads is not None and uploads.end(timeout_s, closed_s, verifies=verifies)
+
+    def drain_archive(self, timeout_s: float) -> None:
+        """Before the node leaves: if this peer leads or has just led, upload what it knows to be committed."""
+        if (uploads := self._uploads) is not None:
+            uploads.drain(timeout_s)
+
+    def _ask_engine(self, question: Callable[[PeerEngine], object]) -> object:
+        """Returns the result of `question`; None if this peer does not run, or its engine is late."""
+        return None if (runtime := self.runtime) is None else runtime.query(question, ASK_TIMEOUT_MS)
