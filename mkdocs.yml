@@ -84,7 +84,6 @@ nav:
           - operations/security.md
           - operations/monitoring.md
           - operations/upgrade.md
-          - operations/upgrade-to-2.md
           - operations/membership.md
           - operations/full-disks.md
           - operations/troubleshooting.md

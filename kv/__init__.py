@@ -47,27 +47,6 @@ if __name__ == "kv":
         "Write `from raft_actors import kv`: `import kv` would load the package a second time, with separate classes."
     )
 
-# The names that `kv` had in release 1.1, by the module that has them now. They work, with a warning, until 3.0.
-_MOVED = {
-    "admin": """
-        ArchiveOwner ArchivePoint ArchiveReport ArchiveSpan delete_archive inspect_archive plan_recovery recover
-        recover_from_archive restore_snapshot save_snapshot verify_archive
-    """,
-    "errors": """
-        ActorReplaced AlreadyExists ArchiveDamaged ArchiveInUse ArchiveRejected BackupError BucketError Cancelled
-        ClientClosed DiskFull DurableActorError FlushFailed GenerationChanged HeadUnreachable IncompatibleVersion
-        LogFull MembershipError NotFound OperationRejected Overloaded PeerFailed RecoveryRejected RequestRejected
-        RunError ServiceUnavailable SizeLimitExceeded StartFailed StartTimeout StorageError Superseded TypeMismatch
-        UnknownGroup UnsupportedEnvironment UseAio ValueUnreadable
-    """,
-    "types": """
-        AsyncBarrier AsyncBatchClaim AsyncClaim AsyncCounter AsyncElection AsyncLease AsyncLock AsyncPermit AsyncQueue
-        AsyncRateLimiter AsyncSemaphore AsyncWatch Barrier BarrierResult BatchClaim Change Claim Committed Condition
-        ConditionKind Contender Counter DeadLetter DurableState Election Encoded Holder Leader Lease LeaseToken Lock
-        Named Permit Queue QueueItem QueueState Quota RateLimiter Semaphore Status UseDefault ValueKind Versioned Watch
-    """,
-}
-
 # These names are imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
 # The imports below never run. `lazy_exports` parses this file's source to find each `import Name as Name`, and returns
 # a module `__getattr__` that does the import when the name is asked for.
@@ -132,4 +111,4 @@ if TYPE_CHECKING:
     from raft_actors.kv.recipes.transaction import AsyncTransaction as AsyncTransaction
     from raft_actors.kv.recipes.transaction import Transaction as Transaction
 else:
-    __getattr__, __dir__, __all__ = lazy_exports(globals(), moved=_MOVED)
+    __getattr__, __dir__, __all__ = lazy_exports(globals())

@@ -26,7 +26,6 @@ from raft_actors.cluster.caller.arguments import (
 from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress
 from raft_actors.cluster.caller.membership import Members
-from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task, start_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
@@ -76,7 +75,6 @@ def runs_own_class(running: RunningOptions) -> bool:
     return running["state_machine"] != KVMachine.from_settings.__qualname__ if by_data is None else by_data
 
 
-@accepts_old_arguments()
 @checked(replace_after_s=REPLACE_AFTER, recover_after_s=RECOVER_AFTER, start_timeout_s=TIME_LIMIT)
 def start(
     name: str = "default",

@@ -104,7 +104,7 @@ if TYPE_CHECKING:
     from raft_actors.simulation.simulation import simulate as simulate
     from raft_actors.storage.interface import OpenStorage as OpenStorage
 else:
-    _find, __dir__, __all__ = lazy_exports(globals(), stacklevel=3)
+    _find, __dir__, __all__ = lazy_exports(globals())
 
     def __getattr__(name: str) -> object:
         # Not checked at import: pytest loads our plugin in every run, and must still start on Windows.

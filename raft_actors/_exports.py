@@ -11,32 +11,15 @@ from __future__ import annotations
 
 import ast
 import importlib
-import warnings
-from collections.abc import Callable, Mapping
-from typing import Any, Final
-
-RENAMED: Final = {"UnknownGroup": "UnknownStore"}
-"""The public names of release 1.1 that have changed. Each works, with a warning, wherever its new name is exported."""
+from collections.abc import Callable
+from typing import Any
 
 
-def warn_of_old_name(module: str, old: str, new: str, *, stacklevel: int) -> None:
-    """`stacklevel`: as in `warnings.warn`, counted from the caller."""
-    short = "kv" if module == "raft_actors.kv" else module
-    advice = f"{short}.{old} is deprecated, and will be removed in 3.0: use {short}.{new}"
-    warnings.warn(advice, DeprecationWarning, stacklevel=stacklevel + 1)
-
-
-def lazy_exports(
-    namespace: dict[str, Any], *, moved: Mapping[str, str] | None = None, stacklevel: int = 2
-) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
+def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
     """Returns `__getattr__`, `__dir__` and `__all__` for the package whose `globals()` are `namespace`.
 
     Call it in the `else:` branch of `if TYPE_CHECKING:`. A type checker that saw `__getattr__` would accept any
     misspelled name, and one that saw a computed `__all__` would find no public names.
-
-    `moved` maps a submodule to the names, separated by spaces, that have moved there from the package. The package
-    still serves such a name, with a `DeprecationWarning`, but does not list it. A package that wraps the returned
-    `__getattr__` raises `stacklevel`, so that the warning names the user's line.
     """
     package = namespace["__name__"]
     source = ast.parse(namespace["__loader__"].get_data(namespace["__file__"]))
@@ -49,16 +32,8 @@ def lazy_exports(
         for alias in statement.names
         if alias.asname == alias.name
     }
-    new_homes = {name: submodule for submodule, names in (moved or {}).items() for name in names.split()}
 
     def find(name: str) -> object:
-        new = RENAMED.get(name, name)
-        if name in new_homes:
-            warn_of_old_name(package, name, f"{new_homes[name]}.{new}", stacklevel=stacklevel)
-            return getattr(find(new_homes[name]), new)
-        if new != name and new in modules:
-            warn_of_old_name(package, name, new, stacklevel=stacklevel)
-            return find(new)
         if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if modules[name] == package:  # a subpackage

@@ -10,9 +10,7 @@ raised, and the paragraph "What to do:" follows. Stored pickles name `_rebuild`:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, TypeAlias
-
-from raft_actors._exports import RENAMED, warn_of_old_name
+from typing import Any, ClassVar, Final, Literal, Self, TypeAlias
 
 Outcome: TypeAlias = Literal["not_done", "unknown"]
 
@@ -479,13 +477,3 @@ class FaultUnanswered(FaultFailed):
     """The node did not confirm the fault, which may have happened or may yet happen."""
 
     default_outcome: ClassVar[Outcome] = "unknown"
-
-
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any misspelled name
-
-    def __getattr__(name: str) -> object:
-        """Tracebacks and ordinary pickles name this module, so a renamed class is found here under its old name too."""
-        if (new := RENAMED.get(name)) not in globals():
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        warn_of_old_name(__name__, name, new, stacklevel=2)
-        return globals()[new]

@@ -34,22 +34,14 @@ LISTS: Final = (
 _PART: Final = "|".join(map(re.escape, PARTS.values()))
 _EXPORT: Final = re.compile(rf"^    from (?:{_PART})\S* import (\w+) as \1$", re.MULTILINE)
 _PLUGIN: Final = re.compile(rf'^    "(?:{_PART})\S*": Section\(\n(?: {{8}}.*\n)*    \),\n', re.MULTILINE)
-_OLD_NAMES: Final = re.compile(r"^_MOVED = \{$.*?^\}$", re.MULTILINE | re.DOTALL)
 
 
 def delete_parts(tree: Path) -> None:
     for folder in PARTS:
         shutil.rmtree(tree / folder)
-    texts = {tree / name: (tree / name).read_text() for name in LISTS}
-    deleted = {name for text in texts.values() for name in _EXPORT.findall(text)}
-
-    def without_deleted(old_names: re.Match[str]) -> str:
-        return re.sub(r"\w+", lambda word: "" if word[0] in deleted else word[0], old_names[0])
-
-    for path, text in texts.items():
-        text = _EXPORT.sub("    pass", text)
-        text = _PLUGIN.sub("", text)
-        path.write_text(_OLD_NAMES.sub(without_deleted, text))
+    for path in (tree / name for name in LISTS):
+        text = _EXPORT.sub("    pass", path.read_text())
+        path.write_text(_PLUGIN.sub("", text))
 
 
 def create_environment(tree: Path) -> Path:

@@ -38,7 +38,6 @@ from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.group import Group
 from raft_actors.cluster.caller.group import connect as connect_group
 from raft_actors.cluster.caller.lifecycle import Progress
-from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
 from raft_actors.cluster.compatibility import RECOVER_CALL, other_machine
@@ -160,8 +159,7 @@ def restore_snapshot(
     progress: OnCount = ...,
     on_progress: Progress | None = ...,
 ) -> Client: ...
-@accepts_old_arguments(("upload_every_s", "take_over"))  # type: ignore[misc]  # `**options` abbreviates
-@checked(start_timeout_s=TIME_LIMIT)
+@checked(start_timeout_s=TIME_LIMIT)  # type: ignore[misc]  # `**options` abbreviates the first overload
 def restore_snapshot(
     path: str,
     name: str = "default",
@@ -368,8 +366,7 @@ def recover(
     start_timeout_s: float | UseDefault | None = ...,
     on_progress: Progress | None = ...,
 ) -> Client: ...
-@accepts_old_arguments(("storage_options", "upload_every_s", "take_over"))  # type: ignore[misc]
-@checked(start_timeout_s=TIME_LIMIT)
+@checked(start_timeout_s=TIME_LIMIT)  # type: ignore[misc]  # `**options` abbreviates the first overload
 def recover(
     plan: RecoveryPlan,
     *,

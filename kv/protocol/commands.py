@@ -100,8 +100,9 @@ class Opcode(IntEnum):
     QUOTA = 63
     """The command sets the quota, and the query reads it."""
 
-    # Clients send these instead of the commands without "_V2", which only clients before 1.0.0 sent. Those stay,
-    # because a restore by 1.0.0 copies them into a log of its own format.
+    # Clients send these six instead of the commands without "_V2", which only clients before 1.0.0 sent. The old six
+    # look unused, but must stay: a restore copies them from log to log, so even the data of release 2.5 can hold them.
+    # Without them, that data would replay to another state hash (tests/support/releases has such data).
     ADD_V2 = 64
     """Like `ADD`, but the key keeps its lease."""
     APPEND_V2 = 65

@@ -11,7 +11,6 @@ from typing import Any
 import ray
 
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.errors import ConfigError, RaftActorsError, UnknownStore
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -21,7 +20,6 @@ from raft_actors.kv.lifecycle import shutdown, start
 from raft_actors.network.local_ray import local_ray
 
 
-@accepts_old_arguments()  # here too, so that the warning names the line of the test
 @contextlib.contextmanager
 def ray_store(name: str = "default", *, config: Config | None = None, **options: Any) -> Iterator[Client]:
     """Provides an empty store on Ray, and removes it with its data afterwards: `with ray_store("jobs") as store:`.

@@ -18,7 +18,6 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, Unpack
 import ray
 from ray.exceptions import RayError
 
-from raft_actors._exports import warn_of_old_name
 from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
 from raft_actors.client.redirection import reject_real_store
@@ -471,11 +470,6 @@ class Faults(RuleBuilder[str | None], Closing):
         """Returns the nodes that currently receive the injector's rules: members, whatever their role, and connected
         clients. A paused or dead process is not among them."""
         return list(self._ask("subscribers"))
-
-    def followers(self) -> list[Node]:
-        """The deprecated name of `subscribers`. For a Raft follower, call `pick("follower")`."""
-        warn_of_old_name("Faults", "followers", "subscribers", stacklevel=2)
-        return self.subscribers()
 
     def close(self) -> None:
         """Ends every fault. If the store records a run, writes all faults to that run."""

@@ -32,7 +32,6 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors._exports import warn_of_old_name
 from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
@@ -372,11 +371,6 @@ class FaultInjector:
     async def subscribers(self) -> tuple[Node, ...]:
         """Returns the nodes whose processes are awake, and so receive the rules."""
         return tuple(subscriber.report.node for subscriber in self._subscribers.awake())
-
-    async def followers(self) -> tuple[Node, ...]:
-        """The deprecated name of `subscribers`."""
-        warn_of_old_name("FaultInjector", "followers", "subscribers", stacklevel=2)
-        return await self.subscribers()
 
     async def _synchronize(self) -> None:
         """Waits until every awake process has applied the current rules and sent a fresh report."""

@@ -25,8 +25,7 @@ def public_names() -> int:
 
 
 def arguments(function: Callable[..., object]) -> int:
-    """Deprecated arguments arrive through `**`, and do not count."""
-    return sum(each.kind is not each.VAR_KEYWORD for each in inspect.signature(function).parameters.values())
+    return len(inspect.signature(function).parameters)
 
 
 def options() -> int:

@@ -39,7 +39,6 @@ from raft_actors.cluster.caller.lifecycle import (
     members_of,
 )
 from raft_actors.cluster.caller.membership import Members
-from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.ray_client import run_as_task, shut_down_as_task, start_as_task
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
@@ -69,7 +68,6 @@ from raft_actors.storage.wal import FileStorage
 TIMEOUT_S: Final = 5.0
 
 
-@accepts_old_arguments()
 @checked(storage=callback, replace_after_s=REPLACE_AFTER, recover_after_s=RECOVER_AFTER, start_timeout_s=TIME_LIMIT)
 def start(
     name: str,

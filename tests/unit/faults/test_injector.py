@@ -33,15 +33,6 @@ def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
     return FaultInjector("g", None, 0, "n")
 
 
-def test_the_actor_answers_under_the_old_name_of_subscribers(injector: FaultInjector) -> None:
-    async def play() -> None:
-        await injector.subscribe(Report(node="c1", process="a", pid=1, node_id="n", version=0))
-        with pytest.warns(DeprecationWarning, match=r"use FaultInjector\.subscribers$"):
-            assert await injector.followers() == await injector.subscribers() == ("c1",)
-
-    asyncio.run(play())
-
-
 def test_a_poll_that_arrives_after_the_last_counts_does_not_undo_them(injector: FaultInjector) -> None:
     def report(number: int) -> Report:
         row: dict[str, int | str] = {"src": "c", "dst": "s0", "method": "submit", "part": "request", "offered": number}

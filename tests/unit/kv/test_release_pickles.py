@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors._exports import RENAMED
 from raft_actors.kv.protocol.encoded import Encoded
 from tests.support.releases import RELEASES, pickles
 
 WITH_PICKLES = [release for release in RELEASES if release != "1.0.0"]
+RENAMED = {"UnknownGroup": "UnknownStore"}
 
 
 @pytest.fixture(params=WITH_PICKLES)

@@ -123,11 +123,9 @@ class TestNetwork:
 
 
 class TestProcesses:
-    def test_the_old_name_of_subscribers_works_and_warns_at_the_callers_line(self, sim: Sim) -> None:
+    def test_members_and_clients_are_subscribers(self, sim: Sim) -> None:
         sim.connect("c1")
-        with pytest.warns(DeprecationWarning, match=r"^Faults\.followers is .* use Faults\.subscribers$") as caught:
-            assert sim.faults.followers() == sim.faults.subscribers() == [0, 1, 2, "c1"]
-        assert [each.filename for each in caught] == [__file__]
+        assert sim.faults.subscribers() == [0, 1, 2, "c1"]
 
     def test_a_killed_leader_is_replaced_and_returns(self, sim: Sim) -> None:
         store, first = sim.connect("c1"), sim.faults.pick("leader")

@@ -73,7 +73,10 @@ def reduce_holder(tracker_lists: TrackerLists, copies: dict[int, Any], holder: A
 def guessing_trackers(make: Any, tracker_lists: TrackerLists, owner_of: Callable[[Any], Any]) -> Any:
     """Wraps `make`, one of `HOLDER_MAKERS`, for a load. The wrapper gives each new block or index the same tracker as
     the earlier ones whose memory has the same owner. `tracker_lists`: the load's lists, by the id of the object that
-    owns the memory."""
+    owns the memory.
+
+    New pickles replace the guess, so this function looks unused. It must stay for the frames that release 1.1.0 saved:
+    without it, a write to one of their columns would change every column that shares its array."""
 
     def join(made: Any) -> Any:
         holder, tracker = references_of(made)

@@ -1,4 +1,4 @@
-"""Code, messages and documents use no deprecated spelling. A warning would reveal only those in code that runs."""
+"""Code, messages and documents use no spelling that 3.0 has removed. Other tests find only those in code that runs."""
 
 from __future__ import annotations
 
@@ -12,13 +12,9 @@ from raft_actors import kv
 from raft_actors.cluster.caller.start_configs import FIELD_OF_OPTION
 from tests.support.repository.sources import FOLDERS, ROOT
 
-ABOUT_THE_PAST = (
-    "raft_actors/cluster/caller/old_arguments.py",
-    "docs/internals/adr/",
-    "docs/operations/upgrade-to-2.md",
-    "tests/unit/kv/test_deprecations.py",
-)
-OLD_NAME = re.compile(rf"\bkv\.(?:{'|'.join(' '.join(kv._MOVED.values()).split())})\b")
+ABOUT_THE_PAST = ("docs/internals/adr/", "docs/operations/upgrade.md", "tests/unit/kv/test_upgrading.py")
+SUBMODULE_NAMES = {*kv.admin.__all__, *kv.errors.__all__, *kv.types.__all__, "UnknownGroup"} - {*kv.__all__}
+OLD_NAME = re.compile(rf"\bkv\.(?:{'|'.join(SUBMODULE_NAMES)})\b")
 OLD_CALL = re.compile(
     rf"\b(?:(?:kv|raft_actors)\.start|ray_store|admin\.recover)\((?:[^()]|\([^()]*\))*?\b({'|'.join(FIELD_OF_OPTION)})="
 )

@@ -1,24 +1,25 @@
-"""What release 1.1 offered in `kv` still works, with a warning whose advice works too."""
+"""Release 3.0 has removed old names and arguments. The page on upgrading has a working replacement for each."""
 
 from __future__ import annotations
 
-import inspect
-import pydoc
+import base64
+import json
+import pickle
 import re
-import warnings
 from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 
 import raft_actors
-from raft_actors import kv
-from raft_actors._exports import RENAMED
+from raft_actors import faults, kv, serve
 from raft_actors.cluster.caller import group
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.kv import lifecycle
 from raft_actors.kv.admin import backup
 from raft_actors.kv.testing import on_ray
+from tests.support.releases import pickles
+from tests.support.repository.sources import ROOT
 
 NAMES_OF_1_1 = """
     ActorReplaced AlreadyExists ArchiveDamaged ArchiveInUse ArchiveOwner ArchivePoint ArchiveRejected ArchiveReport
@@ -37,35 +38,32 @@ NAMES_OF_1_1 = """
     recover recover_from_archive register_types restore_snapshot resumable save_snapshot shutdown stale start status
     testing value_of verify_archive version_of
 """
-OLD_NAMES = sorted({*NAMES_OF_1_1.split()} - {*kv.__all__})
+OLD_NAMES = {*NAMES_OF_1_1.split()} - {*kv.__all__}
+PAGE = (ROOT / "docs/operations/upgrade.md").read_text("utf-8")
 
 
-@pytest.mark.parametrize("use", ["found = kv.{0}", "from raft_actors.kv import {0} as found"])
-def test_an_old_name_works_and_warns_at_the_callers_line_of_its_new_place(use: str) -> None:
-    assert len(OLD_NAMES) > 80
-    for name in OLD_NAMES:
-        variables = {"kv": kv}
-        with pytest.warns(DeprecationWarning, match=f"^kv.{name} is deprecated") as caught:
-            exec(compile("\n" + use.format(name), "caller.py", "exec"), variables)
-        assert {(each.filename, each.lineno) for each in caught} == {("caller.py", 2)}
-        advice = re.search(rf"use (kv\.\w+\.{RENAMED.get(name, name)})$", str(caught[0].message))
-        assert advice
-        assert eval(advice[1]) is variables["found"]
+def test_the_page_says_where_each_removed_name_is_now() -> None:
+    rows = re.findall(r"^\| \[`kv\.(\w+)`\]\S+ \| (.*) \|$", PAGE, re.MULTILINE)
+    modules = {name: module for module, names in rows for name in re.findall(r"\w+", names)}
+    assert modules.keys() == OLD_NAMES - {"UnknownGroup"}
+    assert [name for name, module in modules.items() if name not in getattr(kv, module).__all__] == []
+    assert [name for name in OLD_NAMES if hasattr(kv, name)] == []
 
 
-@pytest.mark.parametrize("module", ["raft_actors", "raft_actors.errors", "raft_actors.faults", "raft_actors.serve"])
-def test_a_renamed_error_is_found_under_its_old_name_with_a_warning(module: str) -> None:
-    variables: dict[str, object] = {}
-    with pytest.warns(DeprecationWarning, match=r"UnknownGroup is deprecated, .* use [\w.]+\.UnknownStore$") as caught:
-        exec(compile(f"from {module} import UnknownGroup", "caller.py", "exec"), variables)
-    assert ({each.filename for each in caught}, variables["UnknownGroup"]) == ({"caller.py"}, raft_actors.UnknownStore)
+def test_a_renamed_name_is_gone() -> None:
+    modules = (raft_actors, raft_actors.errors, kv.errors, faults, serve)
+    assert [module for module in modules if hasattr(module, "UnknownGroup")] == []
+    assert not hasattr(faults.Faults, "followers")
 
 
-def test_help_neither_shows_an_old_name_nor_warns() -> None:
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        text = pydoc.plain(pydoc.render_doc(kv))
-    assert "class Client" in text
-    assert (caught, "class Lock" in text) == ([], False)
+def test_an_error_of_1_1_loads_from_the_store_and_after_the_advice_with_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
+    released = json.loads((pickles.FOLDER / f"1.1.0{pickles.SUFFIX}").read_text())
+    stored = base64.b64decode(released["instances"]["UnknownGroup"])
+    assert b"UnknownGroup" in stored
+    assert type(kv.decode(kv.types.Encoded(stored))) is raft_actors.UnknownStore
+    assert "`raft_actors.errors.UnknownGroup = raft_actors.UnknownStore`" in PAGE
+    monkeypatch.setattr(raft_actors.errors, "UnknownGroup", raft_actors.UnknownStore, raising=False)
+    assert type(pickle.loads(stored[1:])) is raft_actors.UnknownStore  # the first byte is the value's kind
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
@@ -105,38 +103,19 @@ def requested(call: str, arguments: str) -> dict[str, Any]:
         patch.setattr(backup, "_config_with_saved_limits", lambda *_, **__: kv.Config())
         patch.setattr(on_ray, "connected_ray", MagicMock())
         patch.setattr(on_ray, "_remove", MagicMock())
-        code = compile("\n" + call.format(f"storage_path='s3://bucket/stores', {arguments}"), "caller.py", "exec")
+        code = call.format(f"storage_path='s3://bucket/stores', {arguments}")
         with pytest.raises(Intercepted) as intercepted:
             exec(code, {"kv": kv, "raft_actors": raft_actors, "plan": MagicMock(group="g")})
     return {**intercepted.value.args[0].request(), "data_dir": None}  # each `ray_store` has a folder of its own
 
 
 @pytest.mark.parametrize(("call", "old"), CALLS)
-def test_old_arguments_work_and_the_advised_spelling_does_the_same(call: str, old: dict[str, Any]) -> None:
-    with pytest.warns(DeprecationWarning, match=f"{next(iter(old))}=") as caught:
-        options = requested(call, f"**{old}")
-    assert options.items() >= old.items()
-    (warning,) = caught
-    assert (warning.filename, warning.lineno) == ("caller.py", 2)
-    advice = str(warning.message).partition(": pass ")[2]
-    assert advice.partition("=")[2].startswith(call.partition(".")[0])
-    assert requested(call, advice.replace("...", "{!r}").format(*old.values())) == options
-
-
-def test_old_arguments_of_both_kinds_give_two_warnings() -> None:
-    with pytest.warns(DeprecationWarning, match="is deprecated") as caught:
-        options = requested("kv.start('g', {})", "restore_point='newest', take_over=True")
-    assert (len(caught), options["restore_point"], options["take_over"]) == (2, "newest", True)
-
-
-def test_an_old_argument_beside_its_config_is_rejected() -> None:
-    start: Any = kv.start
-    with pytest.raises(TypeError, match=r"both archive=... and retain_s=...: only pass archive=kv.ArchiveConfig\(ret"):
-        start(archive=kv.ArchiveConfig(take_over=True), retain_s=60)
-
-
-@pytest.mark.parametrize(("function", "name"), [(kv.start, "retain"), (kv.admin.restore_snapshot, "retain_s")])
-def test_an_argument_that_never_existed_is_a_type_error(function: Any, name: str) -> None:
-    assert name not in inspect.signature(function).parameters
-    with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}'"):
-        function("g", **{name: 60})
+def test_an_old_argument_is_rejected_and_the_pages_spelling_sets_its_option(call: str, old: dict[str, Any]) -> None:
+    fields: dict[str, list[str]] = {}
+    for name, value in old.items():
+        with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}'"):
+            requested(call, f"{name}={value!r}")
+        [(config, field)] = re.findall(rf"^\| `{name}=x` \| `(\S+)\((\w+)=x\)` \|$", PAGE, re.MULTILINE)
+        fields.setdefault(config, []).append(f"{field}={value!r}")
+    arguments = ", ".join(f"{config}({', '.join(given)})" for config, given in fields.items())
+    assert requested(call, arguments).items() >= old.items()
