@@ -22,7 +22,7 @@ ANSWER_S_MAX: Final = 2.0
 
 
 class Readiness:
-    """The questions of one wait."""
+    """Asks servers whether they are ready. Create one for each wait, because it remembers their first answers."""
 
     def __init__(self, group: str) -> None:
         self._group = group
@@ -34,6 +34,7 @@ class Readiness:
         server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
         if server is None:
             return "its server does not answer"
+        first_failure_count = self._first_failure_counts.setdefault(member_id, server["failure_count"])
         if is_ready(server["applied_index"] if server["attached"] else None, commit_index):
             return None
         if server["attached"]:
@@ -41,6 +42,6 @@ class Readiness:
         if not server["failure"]:
             return f"its server is not ready: {server['error'] or 'it is starting'}"
         # The user may have fixed the cause just before this wait, so only a further failure shows that it remains.
-        if server["failure_count"] == self._first_failure_counts.setdefault(member_id, server["failure_count"]):
+        if server["failure_count"] == first_failure_count:
             return f"its server tries again after this error: {server['failure']}"
         return f"{KEEPS_FAILING}: {server['failure']}"

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -37,7 +38,7 @@ class SlowMember:
         self.down_at_s = math.inf
         self.status_at: Callable[[int], dict[str, int]] = lambda now_s: {"taking_bytes": now_s * MIB}
         self.lag_at: Callable[[int], int] = lambda _: 500
-        self.server_at: Callable[[int], object] = lambda _: {"attached": True, "applied_index": 9}
+        self.server_at: Callable[[int], Any] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
         for module in (deadline, member_work, first_write, membership, readiness, backup):
@@ -114,7 +115,7 @@ class SlowMember:
             return SimpleNamespace(members=[learner], moves=(), commit_index=9, member=lambda _: learner)
 
         self.patch(membership, require_ray=lambda: None, find_actor=lambda _: None)
-        self.patch(readiness, ask=lambda *_, **__: self.server_at(self.now_s))
+        self.patch(readiness, ask=lambda *_, **__: (row := self.server_at(self.now_s)) and {"failure_count": 0, **row})
         self.patch(membership.Members, _view=view)
         membership.Members("g").wait_for_all(timeout_s=timeout_s, on_progress=self.lines.append)
 
@@ -249,6 +250,15 @@ def test_a_server_that_keeps_failing_is_not_waited_for(member: SlowMember) -> No
     member.server_at = lambda now_s: {"attached": False, "failure": "KeyError in restore", "failure_count": now_s // 4}
     with pytest.raises(MembershipError, match="keeps failing: KeyError in restore"):
         member.join(math.inf)
+
+
+def test_a_server_that_begins_to_fail_during_the_wait_is_reported_at_once(member: SlowMember) -> None:
+    member.now_s, starting = WORK_S, {"attached": False, "failure": None, "error": None}
+    failing = {"attached": False, "failure": "KeyError in restore", "failure_count": 3}
+    member.server_at = lambda now_s: starting if now_s < WORK_S + 20 else failing
+    with pytest.raises(MembershipError, match="keeps failing: KeyError in restore"):
+        member.join(USE_DEFAULT)
+    assert member.now_s == WORK_S + 20
 
 
 def test_a_server_whose_error_was_fixed_before_the_call_is_waited_for(member: SlowMember) -> None:
