@@ -6,7 +6,7 @@ Read it from top to bottom. No file imports from a line above its own, and `make
     node_environment.py   what it opens on a real node: its data directory, and its calls to other peers (transport.py)
     listener.py           the socket on which its server attaches
     maintenance.py        its calls for a repair, a shutdown, a drain and the archive, which Raft does not need
-    peer.py               `Peer`: the lifecycle, from opening the directory to the shutdown, and Ruaft's interface
+    peer.py               `Peer`: Ruaft's interface, and the lifecycle, from opening the directory to the shutdown
     status.py, upload/    what a peer reports about itself; the thread that uploads the archive
     runtime.py            starts and stops the daemons, and passes other threads' calls to them
     effect_runner.py      fills the daemons' queues; slice_server.py reads snapshot files for other processes

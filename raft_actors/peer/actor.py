@@ -27,7 +27,7 @@ from raft_actors._version import __version__
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, Superseded
+from raft_actors.errors import PeerFailed
 from raft_actors.failures import Failures
 from raft_actors.network.actors import detached
 from raft_actors.network.keepalive import probe_idle_connections
@@ -42,9 +42,7 @@ from raft_actors.peer.node_environment import NodeEnvironment
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import OwnRow, PeerDescription, ProcessRow
 from raft_actors.process import end_process, give_memory_back, niceness, switch_threads_often
-from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
-from raft_actors.protocol.batches import as_bytes, join_batches, raw_batch, version_tag
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.columns import Lines
@@ -54,27 +52,29 @@ from raft_actors.system import boot_id
 
 
 class RayPeer(MaintainablePeer):
-    """One Raft peer as a Ray actor. Its calls, by caller, are below. Those that are not in this file are in peer.py,
-    and those marked * are in maintenance.py.
+    """One Raft peer as a Ray actor. These are its calls, by caller.
+
+    The calls marked * are in maintenance.py. Those that need Ray are in this file, and all others are in peer.py.
 
     Other peers
         Raft:               request_vote, append_entries, install_snapshot, read_snapshot
         beyond the paper:   hello, join, report_hashes, supersede, is_restorable
-    The user
-        Ruaft's interface:  start, get_state, verify_authority, save_snapshot, kill
-        `status`, `doctor`: describe, status, hung_call
-        a backup:           snapshot_header, read_snapshot, provenance, state_header
-        a shutdown:         check_files*, propose, shorten_replay*, close_log*, save_final_snapshot*,
-                            has_commands_after*, await_followers*, drain_archive*, end_archive*
-        a start or restart: opened_log*, restart
-        a change of members or of the archive's settings: membership, ask
-    The server, which sends its proposals and reads through a socket instead (listener.py)
+    The user, directly
+        Ruaft's interface:  get_state, start, verify_authority, save_snapshot, kill
+    The user, through `kv`, a client or `raft-kv`
+        an inspection:      status, describe, made_with, hung_call
+        a change:           membership, ask, restart
+        a backup:           save_snapshot, snapshot_header, read_snapshot, provenance, state_header
+        a shutdown:         check_files*, propose, save_snapshot, shorten_replay*, close_log*, save_final_snapshot*,
+                            has_commands_after*, await_followers*, drain_archive*, end_archive*, kill
+        the next launch:    opened_log*
+    The server, which holds this member's state. Its proposals and reads use a socket instead (listener.py)
         socket_address, peer_ended, read_snapshot, take_slice
-    The keeper
-        a start:            bootstrap, made_with
-        its checks:         describe, membership
+    The keeper, which creates and repairs the members
+        a launch:           bootstrap, made_with
+        its checks:         describe, status, membership
         a repair or drain:  ask, renew_snapshot*, leave, kill
-    The recorder
+    The recorder, which writes a run for the analysis
         status, events, run_time, rows
     """
 
@@ -146,50 +146,6 @@ class RayPeer(MaintainablePeer):
         else:
             runtime.slice_arrived(job, SLICE.decode(head), data)
 
-    # -- appending and reading without a client ------------------------------------------------------------------------
-
-    @ray.method(concurrency_group="start")
-    def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
-        """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
-
-        The commands of concurrent calls may be appended in any order, even if one caller has made the calls.
-
-        Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
-        """
-        command = as_bytes(command, "command")
-        batches = [raw_batch([command])]
-        if self._options.has_user_class:
-            state = None if (runtime := self.runtime) is None else runtime.engine.state
-            if runtime is None or (version := runtime.engine.replays.version) is None:
-                # Only the server knows the version of its class, and it has yet to attach.
-                leader = None if state is None or state.leading is not None else state.leader_hint
-                return application_messages.NotLeader(leader=leader)
-            batches.insert(0, version_tag(version))
-        entry = join_batches(batches)
-        if (excess_bytes := len(entry) - self._options.config.proposal_bytes_max) > 0:
-            bytes_max = len(command) - excess_bytes
-            raise OperationError(
-                f"nothing was appended, because the command has {len(command)} bytes, but the group accepts at most "
-                f"{bytes_max} bytes: split it into smaller commands",
-                bytes_max=bytes_max,
-            )
-        answer = self.propose(entry)
-        if isinstance(answer, application_messages.Started | application_messages.NotLeader):
-            return answer
-        raise _error_of_proposal(answer)
-
-    @ray.method(concurrency_group="verify")
-    def verify_authority(self) -> application_messages.ReadAt | application_messages.NotLeader:
-        """Ruaft's `verify_authority`: returns the index that a state must reach to serve a read that begins now."""
-        match self.read():
-            case application_messages.ReadAt() | application_messages.NotLeader() as answer:
-                return answer
-            case _:
-                raise OperationError(
-                    "no majority confirmed in time that this peer leads: "
-                    "try again, and check that a majority of the members is running"
-                )
-
     # -- status and recording ------------------------------------------------------------------------------------------
 
     def describe(self) -> PeerDescription:
@@ -252,6 +208,8 @@ class RayPeer(MaintainablePeer):
         return f"RaftPeer({self._member})"
 
     # These inherited methods run in a concurrency group too.
+    start = ray.method(concurrency_group="start")(Peer.start)
+    verify_authority = ray.method(concurrency_group="verify")(Peer.verify_authority)
     peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     check_files = ray.method(concurrency_group="snapshots")(MaintainablePeer.check_files)
@@ -302,32 +260,6 @@ ANSWER_S: Final = 0.2
 """Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
 LEAVE_S: Final = 5.0
 """Seconds to wait for Ray to kill this process before it exits by itself."""
-
-
-def _error_of_proposal(answer: application_messages.ProposeAnswer | None) -> OperationError:
-    """Returns the error that `RayPeer.start` raises if its proposal was rejected, or had no answer in time."""
-    match answer:
-        case None:
-            return OperationError(
-                "the peer did not answer in time, so the command may be in the log: "
-                "check whether it was applied before you send it again",
-                outcome="unknown",
-            )
-        case application_messages.LogFull(is_disk=is_disk, why=why):
-            return (DiskFull if is_disk else LogFull)(
-                f"nothing was appended: {why}; free some space on that member, then try again"
-            )
-        case application_messages.Superseded(why=why):
-            return Superseded(why)
-        case application_messages.AwaitingFirstSnapshot(why=why):
-            return OperationError(f"nothing was appended: {why}; try again later")
-        case application_messages.InDoubt():
-            return OperationError(f"nothing was appended, because {answer.why}; {answer.advice}")
-        case _:
-            return OperationError(
-                f"nothing was appended, because the leader cannot accept a command now ({type(answer).__name__}); "
-                "try again later"
-            )
 
 
 def _exit_permanently(me: Any) -> None:

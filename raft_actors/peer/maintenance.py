@@ -77,7 +77,7 @@ class MaintainablePeer(Peer):
         return self._ask_engine(lambda engine: has_commands_after(engine.state.log, after)) is True
 
     def opened_log(self) -> OpenedLog | None:
-        """Returns what this process found on its disk; None for the store, or while this peer does not run."""
+        """Returns what this process found on its disk; None without a user's class, or while not running."""
         return None if (runtime := self.runtime) is None else runtime.engine.opened_log
 
     def await_followers(self, timeout_s: float) -> None:

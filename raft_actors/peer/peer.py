@@ -1,4 +1,4 @@
-"""`Peer`: the lifecycle of one Raft peer, from opening its data directory to its shutdown, and Ruaft's interface.
+"""`Peer`: Ruaft's interface to one Raft peer, and the peer's lifecycle, from opening its directory to its shutdown.
 
 actor.py exposes this class to Ray, and lists who calls what. A peer with an empty directory stays uninitialised until
 it receives the *genesis*, the log's first record, by `bootstrap` or `join`. A running peer passes its calls to a
@@ -41,11 +41,14 @@ from raft_actors.errors import (
     DaemonFailed,
     DirectoryLocked,
     DirectoryNotWritable,
+    DiskFull,
     LogDamaged,
+    LogFull,
     OperationError,
     PeerFailed,
     StorageError,
     StorageFailed,
+    Superseded,
     UnsupportedEnvironment,
 )
 from raft_actors.failures import SUCCESSOR_S, Failures, describe
@@ -69,7 +72,7 @@ from raft_actors.peer.status import (
     status_of_running,
 )
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.batches import as_bytes
+from raft_actors.protocol.batches import as_bytes, join_batches, raw_batch, version_tag
 from raft_actors.protocol.entries import CodecError, decode_genesis
 from raft_actors.protocol.peer_messages import Hello, decode_join, encode_hello
 from raft_actors.protocol.slices import Slice
@@ -151,7 +154,127 @@ class Peer:
         self._bring_up = threading.Thread(target=self._run_bring_up, name="bring-up", daemon=True)
         self._bring_up.start()
 
-    # -- bring-up -----------------------------------------------------------------------------------------------------
+    # -- Ruaft's interface ---------------------------------------------------------------------------------------------
+
+    def get_state(self) -> tuple[int, bool]:
+        """Ruaft's `get_state`: returns (term, is leader), which may already be stale; (0, False) when not running."""
+        runtime = self.runtime
+        if runtime is None:
+            return 0, False
+        state = runtime.engine.state
+        return state.current_term, state.role is Role.LEADER
+
+    def start(self, command: bytes) -> application_messages.Started | application_messages.NotLeader:
+        """Ruaft's `start`: append one command without a session. The applied entries show whether it commits.
+
+        The commands of concurrent calls may be appended in any order, even if one caller has made the calls.
+
+        Raises `OperationError`, definite when nothing was appended, and `TypeError` unless `command` is bytes-like.
+        """
+        command = as_bytes(command, "command")
+        batches = [raw_batch([command])]
+        if self._options.has_user_class:
+            state = None if (runtime := self.runtime) is None else runtime.engine.state
+            if runtime is None or (version := runtime.engine.replays.version) is None:
+                # Only the server knows the version of its class, and it has yet to attach.
+                leader = None if state is None or state.leading is not None else state.leader_hint
+                return application_messages.NotLeader(leader=leader)
+            batches.insert(0, version_tag(version))
+        entry = join_batches(batches)
+        if (excess_bytes := len(entry) - self._options.config.proposal_bytes_max) > 0:
+            bytes_max = len(command) - excess_bytes
+            raise OperationError(
+                f"nothing was appended, because the command has {len(command)} bytes, but the group accepts at most "
+                f"{bytes_max} bytes: split it into smaller commands",
+                bytes_max=bytes_max,
+            )
+        answer = self.propose(entry)
+        if isinstance(answer, application_messages.Started | application_messages.NotLeader):
+            return answer
+        raise _error_of_proposal(answer)
+
+    def verify_authority(self) -> application_messages.ReadAt | application_messages.NotLeader:
+        """Ruaft's `verify_authority`: returns the index that a state must reach to serve a read that begins now."""
+        match self.read():
+            case application_messages.ReadAt() | application_messages.NotLeader() as answer:
+                return answer
+            case _:
+                raise OperationError(
+                    "no majority confirmed in time that this peer leads: "
+                    "try again, and check that a majority of the members is running"
+                )
+
+    def save_snapshot(self, timeout_s: float = 60.0) -> int:
+        """Ruaft's `save_snapshot`: ensure that a snapshot covers everything this member knows to be committed.
+
+        Returns the index of the last entry covered, once the snapshot is durable. Raises `OperationError`; if its
+        outcome is unknown, the snapshot may still be taken.
+        """
+        runtime = self.runtime
+        if runtime is None:
+            raise OperationError(
+                "no snapshot was taken: this peer does not run; check its status, and try again when it is running"
+            )
+        match runtime.save_snapshot(int(timeout_s * 1000)):
+            case Saved(index=index):
+                return index
+            case NotSaved(why=why):
+                raise OperationError(f"no snapshot was taken: {why}")
+            case None:
+                raise OperationError(
+                    f"no snapshot within {timeout_s:.0f} s; it is still being taken: "
+                    "call again with a larger timeout_s to wait for it",
+                    outcome="unknown",
+                )
+
+    def kill(self, timeout_s: float = 10.0) -> None:
+        """Ruaft's `kill`: reject new work, end pending waits, drain the disk, join the daemons, release the lock.
+
+        Raises `PeerFailed` with every failure recorded on the way, each with its daemon's name. A second call waits
+        for the first and has the same outcome.
+        """
+        with self._lock:
+            is_first_call = not self._kill_requested.is_set()
+            self._kill_requested.set()
+        if not is_first_call:
+            if not self._kill_done.wait(timeout_s):
+                late = (
+                    f"member {self._options.member_id}: kill: did not end within {timeout_s:.1f} s; "
+                    "the peer is still stopping: call kill() again to keep waiting"
+                )
+                raise PeerFailed(late, failures=[late])
+        else:
+            deadline_s = time.monotonic() + timeout_s
+            self._stop_runtime(timeout_s)
+            self._write_watch.stop()
+            self._bring_up.join(max(0.1, deadline_s - time.monotonic()))
+            if self._failure_cleanup is not None:  # that thread may still be using the storage
+                self._failure_cleanup.join(max(0.1, deadline_s - time.monotonic()))
+            self._close_storage(max(0.1, deadline_s - time.monotonic()))
+            with self._lock:
+                self._enter(PeerState.KILLED)
+                if self._failures:
+                    self._kill_error = PeerFailed(
+                        f"member {self._options.member_id}: {'; '.join(self._failures)}", failures=list(self._failures)
+                    )
+            self._kill_done.set()
+        if self._kill_error is not None:
+            raise self._kill_error
+
+    # -- the steps behind `start` and `verify_authority` ---------------------------------------------------------------
+
+    def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ProposeAnswer | None:
+        """Append an entry if this peer leads, without waiting for its commit. Returns None on timeout."""
+        data = as_bytes(data, "proposal")
+        runtime = self.runtime
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
+
+    def read(self, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ReadAnswer | None:
+        """Confirm with a majority that this peer leads (ReadIndex, dissertation §6.4). Returns None on timeout."""
+        runtime = self.runtime
+        return application_messages.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
+
+    # -- lifecycle: bring-up -------------------------------------------------------------------------------------------
 
     def _run_bring_up(self) -> None:
         """Open the directory. Retry while another process holds its lock or the disk fails, until `kill`. Any other
@@ -375,7 +498,7 @@ class Peer:
                 return why
         return None
 
-    # -- failure and shutdown ------------------------------------------------------------------------------------------
+    # -- lifecycle: failure and shutdown -------------------------------------------------------------------------------
 
     def _fail(self, why: str, cause: BaseException | None) -> None:
         """Fail this member. Any thread may call this, even a dying daemon, so a new thread does the shutdown."""
@@ -408,40 +531,6 @@ class Peer:
             except (StorageError, OSError) as failure:
                 self._failures.append(f"STOPPED file: {failure}")
         self._close_storage(CLOSE_S)
-
-    def kill(self, timeout_s: float = 10.0) -> None:
-        """Reject new work, end pending waits, drain the disk, join the daemons, release the lock (Ruaft's `kill`).
-
-        Raises `PeerFailed` with every failure recorded on the way, each with its daemon's name. A second call waits
-        for the first and has the same outcome.
-        """
-        with self._lock:
-            is_first_call = not self._kill_requested.is_set()
-            self._kill_requested.set()
-        if not is_first_call:
-            if not self._kill_done.wait(timeout_s):
-                late = (
-                    f"member {self._options.member_id}: kill: did not end within {timeout_s:.1f} s; "
-                    "the peer is still stopping: call kill() again to keep waiting"
-                )
-                raise PeerFailed(late, failures=[late])
-        else:
-            deadline_s = time.monotonic() + timeout_s
-            self._stop_runtime(timeout_s)
-            self._write_watch.stop()
-            self._bring_up.join(max(0.1, deadline_s - time.monotonic()))
-            if self._failure_cleanup is not None:  # that thread may still be using the storage
-                self._failure_cleanup.join(max(0.1, deadline_s - time.monotonic()))
-            self._close_storage(max(0.1, deadline_s - time.monotonic()))
-            with self._lock:
-                self._enter(PeerState.KILLED)
-                if self._failures:
-                    self._kill_error = PeerFailed(
-                        f"member {self._options.member_id}: {'; '.join(self._failures)}", failures=list(self._failures)
-                    )
-            self._kill_done.set()
-        if self._kill_error is not None:
-            raise self._kill_error
 
     def _stop_runtime(self, timeout_s: float) -> None:
         with self._lock:
@@ -477,11 +566,6 @@ class Peer:
         if (runtime := self.runtime) is not None:
             runtime.hello(b"".join(data))
 
-    def peer_ended(self, data: bytes) -> None:
-        """Handle a server's report that its peer's process has ended. If that peer led, an election begins."""
-        if (runtime := self.runtime) is not None:
-            runtime.peer_ended(data)
-
     def report_hashes(self, *data: bytes) -> None:
         """Handle another peer's report of state hashes."""
         if (runtime := self.runtime) is not None:
@@ -498,52 +582,7 @@ class Peer:
         archive = None if (runtime := self.runtime) is None else runtime.engine.archive
         return b"" if archive is not None and archive.confirms(b"".join(data)) else None
 
-    # -- Ruaft's interface ---------------------------------------------------------------------------------------------
-    # `kill` is above. `start` and `verify_authority` (actor.py) build on `propose` and `read`.
-
-    def get_state(self) -> tuple[int, bool]:
-        """Ruaft's `get_state`: returns (term, is leader), which may already be stale; (0, False) when not running."""
-        runtime = self.runtime
-        if runtime is None:
-            return 0, False
-        state = runtime.engine.state
-        return state.current_term, state.role is Role.LEADER
-
-    def propose(self, data: bytes, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ProposeAnswer | None:
-        """Append an entry if this peer leads, without waiting for its commit. Returns None on timeout."""
-        data = as_bytes(data, "proposal")
-        runtime = self.runtime
-        return application_messages.NotLeader(leader=None) if runtime is None else runtime.propose(data, timeout_ms)
-
-    def read(self, timeout_ms: int = ASK_TIMEOUT_MS) -> application_messages.ReadAnswer | None:
-        """Confirm with a majority that this peer leads (ReadIndex, dissertation §6.4). Returns None on timeout."""
-        runtime = self.runtime
-        return application_messages.NotLeader(leader=None) if runtime is None else runtime.read(timeout_ms)
-
-    def save_snapshot(self, timeout_s: float = 60.0) -> int:
-        """Ruaft's `save_snapshot`: ensure that a snapshot covers everything this member knows to be committed.
-
-        Returns the index of the last entry covered, once the snapshot is durable. Raises `OperationError`; if its
-        outcome is unknown, the snapshot may still be taken.
-        """
-        runtime = self.runtime
-        if runtime is None:
-            raise OperationError(
-                "no snapshot was taken: this peer does not run; check its status, and try again when it is running"
-            )
-        match runtime.save_snapshot(int(timeout_s * 1000)):
-            case Saved(index=index):
-                return index
-            case NotSaved(why=why):
-                raise OperationError(f"no snapshot was taken: {why}")
-            case None:
-                raise OperationError(
-                    f"no snapshot within {timeout_s:.0f} s; it is still being taken: "
-                    "call again with a larger timeout_s to wait for it",
-                    outcome="unknown",
-                )
-
-    # -- calls of the server and the keeper ----------------------------------------------------------------------------
+    # -- calls of the server -------------------------------------------------------------------------------------------
 
     def running(self) -> Runtime | application_messages.NotReady:
         """Returns the runtime that handles the server's messages, or the reason why it must retry."""
@@ -551,6 +590,13 @@ class Peer:
             return runtime
         with self._lock:
             return not_running(self._options.member_id, self._status.state, self._status.error)
+
+    def peer_ended(self, data: bytes) -> None:
+        """Handle a server's report that its peer's process has ended. If that peer led, an election begins."""
+        if (runtime := self.runtime) is not None:
+            runtime.peer_ended(data)
+
+    # -- changes of the group, by the keeper or a user -----------------------------------------------------------------
 
     def membership(self) -> Membership | application_messages.NotLeader | None:
         """Returns the confirmed leader's view of the members; None if no majority confirmed in time."""
@@ -619,7 +665,7 @@ class Peer:
             running["opening_bytes"] = opening_bytes
         return {**self.describe(), **running}
 
-    # -- inside -------------------------------------------------------------------------------------------------------
+    # -- helpers -------------------------------------------------------------------------------------------------------
 
     def _write_fault(self) -> tuple[DiskFault | None, str | None]:
         """Returns the fault of a write that hangs, or of snapshots that fail, and the error for `status`."""
@@ -640,3 +686,29 @@ class Peer:
             changed, self._status.error = self._status.error != error, error
         if changed:
             self.journal.note("waiting", {"why": error}, level=logging.WARNING)
+
+
+def _error_of_proposal(answer: application_messages.ProposeAnswer | None) -> OperationError:
+    """Returns the error that `Peer.start` raises if its proposal was rejected, or had no answer in time."""
+    match answer:
+        case None:
+            return OperationError(
+                "the peer did not answer in time, so the command may be in the log: "
+                "check whether it was applied before you send it again",
+                outcome="unknown",
+            )
+        case application_messages.LogFull(is_disk=is_disk, why=why):
+            return (DiskFull if is_disk else LogFull)(
+                f"nothing was appended: {why}; free some space on that member, then try again"
+            )
+        case application_messages.Superseded(why=why):
+            return Superseded(why)
+        case application_messages.AwaitingFirstSnapshot(why=why):
+            return OperationError(f"nothing was appended: {why}; try again later")
+        case application_messages.InDoubt():
+            return OperationError(f"nothing was appended, because {answer.why}; {answer.advice}")
+        case _:
+            return OperationError(
+                f"nothing was appended, because the leader cannot accept a command now ({type(answer).__name__}); "
+                "try again later"
+            )
