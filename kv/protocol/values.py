@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import cache, lru_cache
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -141,9 +142,11 @@ def _log_unreadable(reason: str) -> None:
 
 
 def _summary(failure: Exception) -> str:
-    """Names the failure's class, and any missing module. Leaves out the message, which may quote the value."""
-    module = failure.name if isinstance(failure, ImportError) else None
-    return f"{type(failure).__name__}: {module}" if module else type(failure).__name__
+    """Names the failure's class, and a missing module or name in one. Omits the message, which may quote the value."""
+    missing = failure.name if isinstance(failure, ImportError) else None
+    if isinstance(failure, AttributeError) and isinstance(failure.obj, ModuleType):
+        missing = f"{failure.obj.__name__}.{failure.name}"
+    return f"{type(failure).__name__}: {missing}" if missing else type(failure).__name__
 
 
 class _HoldsReference(Exception):

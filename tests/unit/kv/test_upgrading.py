@@ -9,6 +9,7 @@ import re
 from typing import Any
 from unittest.mock import MagicMock
 
+import cloudpickle
 import pytest
 
 import raft_actors
@@ -64,6 +65,21 @@ def test_an_error_of_1_1_loads_from_the_store_and_after_the_advice_with_pickle(m
     assert "`raft_actors.errors.UnknownGroup = raft_actors.UnknownStore`" in PAGE
     monkeypatch.setattr(raft_actors.errors, "UnknownGroup", raft_actors.UnknownStore, raising=False)
     assert type(pickle.loads(stored[1:])) is raft_actors.UnknownStore  # the first byte is the value's kind
+
+
+def test_stored_code_with_an_old_name_says_so_and_loads_after_the_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Job:
+        def __setstate__(self, state: object) -> None:
+            self.retried = kv.Overloaded  # type: ignore[attr-defined]
+
+    job = Job()
+    job.retried = None
+    stored = kv.types.Encoded(bytes([kv.types.ValueKind.OPAQUE]) + cloudpickle.dumps(job))
+    with pytest.raises(kv.errors.ValueUnreadable, match=r"AttributeError: raft_actors\.kv\.Overloaded"):
+        kv.decode(stored)
+    assert "`kv.Overloaded = kv.errors.Overloaded`" in PAGE
+    monkeypatch.setattr(kv, "Overloaded", kv.errors.Overloaded, raising=False)
+    assert kv.decode(stored).retried is kv.errors.Overloaded
 
 
 # -- arguments ---------------------------------------------------------------------------------------------------------
