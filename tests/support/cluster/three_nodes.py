@@ -181,7 +181,8 @@ def start_timeout() -> StartTimeout | None:
     try:
         kv.start(NAME, **OPTIONS, start_timeout_s=2)
     except StartTimeout as rejection:
-        missing = [why for why in rejection.waiting_for.values() if "is on no live node" in why]
+        waiting_for = rejection.details.get("waiting_for", {})  # on a busy machine, not even the keeper may run yet
+        missing = [why for why in waiting_for.values() if "is on no live node" in why]
         return rejection if len(missing) == 2 else None
     return None
 
