@@ -101,8 +101,8 @@ class Opcode(IntEnum):
     """The command sets the quota, and the query reads it."""
 
     # Clients send these six instead of the commands without "_V2", which only clients before 1.0.0 sent. The old six
-    # look unused, but must stay: a restore copies them from log to log, so even the data of release 2.5 can hold them.
-    # Without them, that data would replay to another state hash (tests/support/releases has such data).
+    # look unused, but must stay. A restore by 1.0.0 copies them into a log of its own format, and upgrades keep a log,
+    # so even the data of release 2.5 can hold them. Without them, that data would replay to another state hash.
     ADD_V2 = 64
     """Like `ADD`, but the key keeps its lease."""
     APPEND_V2 = 65
