@@ -38,6 +38,7 @@ from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.preflight import require_calls
 from raft_actors.process import repeating
+from raft_actors.storage.directory import is_recreation_interrupted
 from raft_actors.storage.files import Files, ReadCounter
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
@@ -379,7 +380,7 @@ def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
         return replace(seen, problem=first, cut_off=cut_off)
     found = []
     for member_id, path in paths.items():
-        if os.path.lexists(path):
+        if os.path.lexists(path) or is_recreation_interrupted(Files(), path):
             directory_id = peek_identity(path, group=group, member_id=member_id)
             empty = directory_id is not None and not holds_anything(path)
             inode = "" if directory_id is None else _inode_of(path)

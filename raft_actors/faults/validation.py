@@ -20,7 +20,7 @@ CLIENT_METHODS: Final = frozenset({"watch", *(kind.method for kind in OperationK
 METHODS: Final = frozenset(
     {
         *RPCS.values(),
-        *("read_snapshot", "hello", "join", "report_hashes", "supersede", "is_restorable"),
+        *("read_snapshot", "hello", "join", "report_hashes", "request_entry", "supersede", "is_restorable"),
         *CLIENT_METHODS,
     }
 )

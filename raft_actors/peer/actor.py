@@ -58,14 +58,15 @@ class RayPeer(MaintainablePeer):
 
     Other peers
         Raft:               request_vote, append_entries, install_snapshot, read_snapshot
-        beyond the paper:   hello, join, report_hashes, supersede, is_restorable
+        beyond the paper:   hello, join, report_hashes, request_entry, supersede, is_restorable
     The user, directly
         Ruaft's interface:  get_state, start, verify_authority, save_snapshot, kill
+        the step of start:  propose
     The user, through `kv`, a client or `raft-kv`
         an inspection:      status, describe, made_with, hung_call
         a change:           membership, ask, restart
         a backup:           save_snapshot, snapshot_header, read_snapshot, provenance, state_header
-        a shutdown:         check_files*, propose, save_snapshot, shorten_replay*, close_log*, save_final_snapshot*,
+        a shutdown:         check_files*, save_snapshot, shorten_replay*, close_log*, save_final_snapshot*,
                             has_commands_after*, await_followers*, drain_archive*, end_archive*, kill
         the next launch:    opened_log*
     The server, which holds this member's state. Its proposals and reads use a socket instead (listener.py)

@@ -20,10 +20,8 @@ STUCK_S: Final = 5.0
 """A write that is open for this long is reported. Healthy disks can pause for a few seconds."""
 FAILING: Final = (errno.EIO, errno.EROFS)
 """The errors of a bad device. The kernel makes a file system read-only after such a device has failed."""
-DIRECTORY_GONE: Final = "its data directory was deleted, renamed or replaced"
-"""A peer's answer to a shutdown's check. No snapshot cures that, and the peer's next write ends its process."""
 DIRECTORY_EMPTY: Final = "its data directory is empty"
-"""The answer of an uninitialised peer to that check."""
+"""The answer of an uninitialised peer to a shutdown's check of its files."""
 
 FaultKind: TypeAlias = Literal["damaged", "failing", "stuck"]
 

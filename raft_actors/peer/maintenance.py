@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raft_actors.core.types import LogIndex
-from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE
+from raft_actors.peer.disk_faults import DIRECTORY_EMPTY
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.replays import OpenedLog, has_commands_after
 from raft_actors.peer.replication.timers import ASK_TIMEOUT_MS
 from raft_actors.peer.status import PeerState
-from raft_actors.storage.wal import FileStorage
 
 
 class MaintainablePeer(Peer):
@@ -32,26 +31,11 @@ class MaintainablePeer(Peer):
     # -- a shutdown, and the start after it ----------------------------------------------------------------------------
 
     def check_files(self) -> str | None:
-        """Before a shutdown: returns why the next start would lack a file; None if it would not, or this peer cannot
-        tell. The peer then begins to write another snapshot, except for `DIRECTORY_GONE` and `DIRECTORY_EMPTY`."""
+        """Before a shutdown: makes the check of every second at once. Returns what the next start would lack, or
+        `DIRECTORY_EMPTY`; None if it would lack nothing, or this peer cannot tell."""
         if self._status.state is PeerState.UNINITIALISED:
             return DIRECTORY_EMPTY
-        runtime, storage = self.runtime, self._storage
-        if runtime is None or storage is None:
-            return None
-        stored = runtime.engine.snapshots.stored
-        index = LogIndex(0) if stored is None else stored.last.index
-        try:
-            if isinstance(storage, FileStorage) and not storage.is_in_place():
-                return DIRECTORY_GONE
-            if isinstance(storage, FileStorage) and (missing := storage.missing_files(index)):
-                # That snapshot needs a new entry, whose write restores the last segment. It covers the earlier ones.
-                if not runtime.engine.snapshots.renewal_index:  # else each check would postpone the snapshot
-                    runtime.renew_snapshot(runtime.engine.state.log.last.index)
-                return f"its data directory has lost all or a part of {', '.join(missing)}"
-        except OSError as failure:
-            return f"its data directory cannot be read ({failure})"
-        return None if stored is None else runtime.check_snapshot(index)
+        return None if (runtime := self.runtime) is None else runtime.check_files()
 
     def shorten_replay(self, timeout_s: float) -> None:
         """Before a shutdown: take a snapshot if the next start would else apply a long log. A failure loses nothing."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +27,9 @@ from raft_actors.protocol import application_messages
 from raft_actors.recording.calls import CallRecords
 from raft_actors.storage.custom import LabelledStorage
 from raft_actors.storage.directory import (
+    COPY,
+    COUNTS,
+    SUPERSEDED,
     clear_stopped,
     exchange_archive_path,
     read_restorable_mark,
@@ -37,7 +41,7 @@ from raft_actors.storage.directory import (
 )
 from raft_actors.storage.inspection import member_path, peek_identity
 from raft_actors.storage.interface import Reading, Storage
-from raft_actors.storage.starts import record_start
+from raft_actors.storage.starts import STARTS, record_start
 from raft_actors.storage.wal import FileStorage, is_file_storage
 
 if TYPE_CHECKING:
@@ -60,6 +64,8 @@ class NodeEnvironment:
         )
         self._opened_id: DirectoryId | None = None
         """The id of the directory that was opened, if any. `peek` returns another id if the directory was replaced."""
+        self._changing: Callable[[str], AbstractContextManager[object]] = nullcontext
+        """Encloses a change of the marker file with this name. An open file storage would otherwise undo it."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
 
     def open_storage(self, reading: Reading) -> Storage:
@@ -83,6 +89,8 @@ class NodeEnvironment:
                 storage = LabelledStorage(
                     opening, self._path, options.group, options.member_id, options.allow_unsafe_data_dir
                 )
+        if isinstance(storage, FileStorage):
+            self._changing = storage.watch.changing
         self._opened_id = storage.recovered.incarnation.directory_id
         return storage
 
@@ -122,7 +130,8 @@ class NodeEnvironment:
     def dropped_archive(self) -> str | None:
         uri = None if self._generation is None else self._generation[0]
         try:
-            before = exchange_archive_path(self._path, uri)
+            with self._changing(COPY):
+                before = exchange_archive_path(self._path, uri)
         except (OSError, StorageError):  # a full disk must not stop a member over a warning
             return None
         return before if uri is None else None
@@ -132,7 +141,8 @@ class NodeEnvironment:
         earlier = (archive and archive.earlier_starts) or {}
         if not os.path.isdir(self._path):
             return earlier
-        return record_start(self._path, None if archive is None else archive.start_id, last, earlier)
+        with self._changing(STARTS):
+            return record_start(self._path, None if archive is None else archive.start_id, last, earlier)
 
     def superseded_reason(self) -> str | None:
         return settle_superseded(self._path, self._generation) if os.path.isdir(self._path) else None
@@ -140,14 +150,16 @@ class NodeEnvironment:
     def write_superseded(self, reason: str) -> None:
         """Write the DEPOSED file, unless another directory has replaced ours: it may belong to the successor."""
         if self._generation is not None and self._opened_id == self.peek():
-            write_superseded(self._path, self._generation, reason)
+            with self._changing(SUPERSEDED):
+                write_superseded(self._path, self._generation, reason)
 
     def restorable_id(self) -> str | None:
         return read_restorable_mark(self._path) if os.path.isdir(self._path) else None
 
     def write_restorable_mark(self, pending_id: str) -> None:
         if self._opened_id == self.peek():
-            write_restorable_mark(self._path, pending_id)
+            with self._changing(COUNTS):
+                write_restorable_mark(self._path, pending_id)
 
     def end_process(self, why: str) -> None:
         LOG.error(

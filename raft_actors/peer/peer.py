@@ -571,6 +571,10 @@ class Peer:
         if (runtime := self.runtime) is not None:
             runtime.hashes_reported(b"".join(data))
 
+    def request_entry(self, *_: bytes) -> None:
+        """Append an empty entry if this peer leads. An idle follower needs one to replace a lost snapshot."""
+        self.propose(b"")
+
     def supersede(self, *data: bytes) -> bytes | None:
         """Handle another peer's notice that the archive has another owner. Returns None unless it is on our disk."""
         uploads = self._uploads

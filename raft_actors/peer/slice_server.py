@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from functools import partial
 from typing import TypeAlias
 
@@ -16,7 +15,6 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots.files import SnapshotSliceReader
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, Slice, SliceRequest
 from raft_actors.storage.interface import SnapshotSource, Storage
-from raft_actors.storage.snapshots import SnapshotReader
 
 Submit: TypeAlias = Callable[[Callable[[PeerEngine], None]], object]
 
@@ -59,11 +57,9 @@ class SliceServer:
             return None
 
     def check(self, index: LogIndex) -> str | None:
-        """Returns why this snapshot cannot be opened or is cut short, and has it renewed. None if neither."""
+        """Returns why this snapshot cannot be opened, and has it renewed. None if it can."""
         try:
-            with closing(self._storage.open_snapshot(index)) as source:
-                if isinstance(source, SnapshotReader):
-                    source.check_size()
+            self._storage.open_snapshot(index).close()
         except (StorageError, OSError) as damage:
             why = "its file is gone" if isinstance(damage, SnapshotGone) else str(damage)
             self._queue_job(lambda engine: engine.snapshots.unreadable(index, why))

@@ -129,8 +129,11 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     opening_bytes: int
     """While the peer opens its directory, this field alone is set: the bytes that the present attempt has read."""
     snapshot_error: str | None
+    lost_files: str | None
+    """What a start would lack, because another program has changed the files. Like the next field, it is not in
+    `error`, for which the keeper would wait."""
     persister_error: str | None
-    """The latest error of a user's storage, for a while. It is not in `error`, for which the keeper would wait."""
+    """The latest error of a user's storage, for a while."""
     divergence: str | None
     """Why this leader is in doubt (delivery/state_hash.py), and what to do."""
     pressure: str
@@ -275,6 +278,7 @@ def status_of_engine(engine: PeerEngine) -> RunningRow:
         "taking_bytes": snapshots.received_bytes(is_fetched=False),
         "fetching_bytes": snapshots.received_bytes(is_fetched=True),
         "snapshot_error": snapshots.error,
+        "lost_files": snapshots.loss,
         "divergence": engine.state_hashes.divergence(),
         "application": feed.epoch is not None,
         "reads_waiting": 0 if state.leading is None else len(state.leading.reads),

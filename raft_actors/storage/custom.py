@@ -55,6 +55,7 @@ from raft_actors.failures import describe
 from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
 from raft_actors.storage.files import DIRECTORY_MODE, Files, closed_after
 from raft_actors.storage.interface import DiskUsage, Recovered, SnapshotSink, SnapshotSource, Storage
+from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.protection import (
     check_location,
     check_ours,
@@ -64,6 +65,7 @@ from raft_actors.storage.protection import (
     with_real_parent,
 )
 from raft_actors.storage.snapshots import SnapshotWriter
+from raft_actors.storage.wal import FileStorage
 
 LOG: Final = logging.getLogger("raft_actors.storage")
 
@@ -221,7 +223,12 @@ class LabelledStorage:
             with named_os_errors(path):
                 make_directories(Files(), os.path.dirname(self._path), self._check_owners)
                 self._lock_folder()
-            self._storage = open_storage()
+            try:
+                self._storage = open_storage()
+            except DirectoryLocked:  # a persister may wrap the file storage, which locks the folder itself
+                self._lock.close()
+                self._is_locked = False
+                self._storage = open_storage()
             undo.callback(self._storage.close)
             self._update_label(self._storage.recovered.genesis)
             undo.pop_all()
@@ -245,6 +252,10 @@ class LabelledStorage:
         with self.errors.translated("measure", None):
             usage = self._storage.measure()
         return usage
+
+    def check_files(self) -> Loss | None:
+        """See `FileStorage.check_files`. Only a persister that extends the file storage has that check."""
+        return self._storage.check_files() if isinstance(self._storage, FileStorage) else None
 
     def write_genesis(self, genesis: Genesis) -> None:
         with self.errors.translated("write_genesis", StorageFailed, only=OSError):
@@ -296,10 +307,10 @@ class LabelledStorage:
             self._group, self._member_id, directory_id.hex(), None if genesis is None else genesis.settings.hex()
         )
         with named_os_errors(path):
-            if not self._lock_folder():
+            file_storage_id = self._file_storage_id()
+            if file_storage_id == directory_id or not self._lock_folder():  # a wrapped file storage needs no label
                 return
-            old, file_storage_id = read_label(path), self._file_storage_id()
-            if old == new or file_storage_id == directory_id:  # a persister may wrap the file storage
+            if (old := read_label(path)) == new:
                 return
             if file_storage_id is not None or (old is not None and old.settings is not None):
                 raise StorageError(
@@ -313,7 +324,10 @@ class LabelledStorage:
     def _file_storage_id(self) -> DirectoryId | None:
         """An IDENTITY that cannot be read may be a file of the persister: RocksDB has one of that name."""
         files = Files()
-        with suppress(StorageError), closed_after(files, files.open_directory(self._path)) as descriptor:
+        with (
+            suppress(StorageError, FileNotFoundError),
+            closed_after(files, files.open_directory(self._path)) as descriptor,
+        ):
             if identity := read_identity(files, descriptor, self._path, self._group, self._member_id):
                 return identity.directory_id
         return None

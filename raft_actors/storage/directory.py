@@ -2,7 +2,7 @@
 
 wal.py calls `open_data_directory` when a member starts. Beside the log and the snapshots, the directory holds:
 
-    LOCK        keeps a second process out
+    LOCK        names the process that has locked the directory
     IDENTITY    the group, the member id, and a random *directory id*, by which Raft counts this disk's votes
     STOPPED     why the member must not restart by itself
     COPY        the path of the group's *archive* (its bucket at `storage_path`) at the last start
@@ -21,7 +21,7 @@ import errno
 import os.path
 import stat
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -67,6 +67,8 @@ SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
 """Suffix of a file that is still being written; recovery ignores its content."""
+RECREATING_SUFFIX: Final = ".recreating"
+"""Suffix of a directory that is to replace a deleted one, and does not have its final name yet."""
 _FILES_BEFORE_IDENTITY: Final = frozenset({LOCK, IDENTITY + UNFINISHED_SUFFIX})
 """Files that may exist in a directory that has not got its IDENTITY yet."""
 _IDENTITY_BYTES_MAX: Final = 1024
@@ -75,7 +77,7 @@ _MARKER_BYTES_MAX: Final = 64 * 1024
 _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.ENAMETOOLONG})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class DataDirectory:
     """An open data directory that this process has checked and locked."""
 
@@ -85,8 +87,9 @@ class DataDirectory:
     inode: tuple[int, int]
     """The directory's `FileStatus.identity` when it was opened. Some file systems change it later."""
     lock: int
-    """Descriptor of LOCK; closing it releases the lock."""
+    """Descriptor of LOCK. It and `descriptor` each hold a lock until they are closed."""
     identity: Identity
+    is_unsafe_allowed: bool
     reserve: Reserve
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
     """A mutex that is held from creating or renaming a file until the directory is synced. Without it, the log thread's
@@ -132,35 +135,31 @@ class DataDirectory:
         with suppress(FileNotFoundError):
             self.files.unlink(self.descriptor, name)
 
+    def read(self, name: str, size: int = _MARKER_BYTES_MAX, offset: int = 0) -> bytes:
+        """Returns up to `size` bytes. Raises OSError, and `StorageError` unless this is a regular file of ours."""
+        with closed_after(self.files, open_file(self.files, self.descriptor, self.path, name, READ)) as descriptor:
+            return read_all(self.files, descriptor, size, offset)
+
+    def sync(self, name: str) -> None:
+        """Makes a file and its name durable, in case it is another program's copy. Raises as `read` does."""
+        with closed_after(self.files, open_file(self.files, self.descriptor, self.path, name, READ)) as descriptor:
+            self.files.sync(descriptor)
+        with self.naming:
+            self.files.sync(self.descriptor)
+
     def confirm(self, name: str, data: bytes, offset: int) -> bool:
         """Whether the file of this name durably holds `data` from `offset` to its end. Reads and syncs to find out.
 
         This is the slow check for a file whose inode number or size looks wrong, which on some file systems means
-        nothing. The syncs are for a file that really is another program's copy.
+        nothing.
         """
         try:
-            with closed_after(self.files, open_file(self.files, self.descriptor, self.path, name, READ)) as descriptor:
-                if read_all(self.files, descriptor, len(data) + 1, offset) != data:
-                    return False
-                self.files.sync(descriptor)
-            with self.naming:
-                self.files.sync(self.descriptor)
+            if self.read(name, len(data) + 1, offset) != data:
+                return False
+            self.sync(name)
         except (OSError, StorageError):
             return False
         return True
-
-    def holds(self, name: str, size: int) -> bool:
-        """Whether a regular file of at least `size` bytes has this name. Raises OSError."""
-        try:
-            status = self.files.stat(self.descriptor, name)
-            if not stat.S_ISREG(status.mode):
-                return False
-            if status.size >= size:
-                return True
-            with closed_after(self.files, self.files.open(self.descriptor, name, READ)) as descriptor:
-                return bool(self.files.read(descriptor, 1, size - 1))  # the reported size may lag
-        except (FileNotFoundError, PermissionError):
-            return False
 
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""
@@ -169,6 +168,37 @@ class DataDirectory:
         except FileNotFoundError:
             return False
         return found == self.inode or found == self.files.fstat(self.descriptor).identity
+
+    def is_deleted(self) -> bool:
+        """Whether the directory was deleted, and its path is free. A renamed one has its files. Raises OSError."""
+        return not _exists(self.files, self.path) and not self.files.list_names(self.descriptor)
+
+    def recreate(self, contents: Mapping[str, bytes]) -> None:
+        """Replaces the deleted directory by a locked one with these files. Raises OSError and `StorageError`.
+
+        An empty directory at the path would be taken for a new member's. So the new directory is filled under a
+        temporary name, which a start rejects (`is_recreation_interrupted`), and is then renamed.
+        """
+        files, temporary = self.files, self.path + RECREATING_SUFFIX
+        make_directories(files, temporary, partial(check_owners, files, temporary, self.is_unsafe_allowed))
+        sync_ancestors(files, temporary)
+        with ExitStack() as opened:
+            parent = opened.enter_context(closed_after(files, files.open_directory(os.path.dirname(self.path))))
+            directory = opened.enter_context(closed_after(files, files.open_directory(temporary)))
+            check_ours(files, directory, temporary, stat.S_ISDIR, "directory")
+            for name in files.list_names(directory):  # left by an earlier attempt
+                files.unlink(directory, name)
+            for name, content in contents.items():
+                _replace_file(files, directory, temporary, name, content)
+            lock = opened.enter_context(closed_after(files, _lock(files, directory, temporary)))
+            if _exists(files, self.path):
+                raise FileExistsError(errno.EEXIST, "another directory has taken its path")
+            files.rename(parent, os.path.basename(temporary), os.path.basename(self.path))
+            files.sync(parent)
+            # Other threads are using the descriptor's number.
+            files.redirect(self.descriptor, to=directory)
+            files.redirect(self.lock, to=lock)
+        self.inode = files.fstat(self.descriptor).identity
 
     def close(self) -> None:
         self.reserve.close()
@@ -189,6 +219,8 @@ def open_data_directory(
         check()
         path = with_real_parent(files, path)
         check_location(files, path, allow_unsafe_data_dir)
+        if is_recreation_interrupted(files, path):
+            raise _recreation_interrupted(path)
         make_directories(files, path, check)
         descriptor = files.open_directory(path)
         to_close = [descriptor]
@@ -226,8 +258,33 @@ def open_data_directory(
             inode=inode,
             lock=lock,
             identity=identity,
+            is_unsafe_allowed=allow_unsafe_data_dir,
             reserve=Reserve(files, descriptor),
         )
+
+
+def is_recreation_interrupted(files: Files, path: str) -> bool:
+    """Whether a member ended in `DataDirectory.recreate`. Its path is free then, but it is no member without data."""
+    return not _exists(files, path) and _exists(files, path + RECREATING_SUFFIX)
+
+
+def _exists(files: Files, path: str) -> bool:
+    try:
+        files.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def _recreation_interrupted(path: str) -> LogDamaged:
+    return LogDamaged(
+        f"data directory {path} was deleted while its member was running, and the member ended before it had written "
+        "the directory again; if the other members are a majority, replace the member (`raft-kv member replace`); "
+        "otherwise shut the store down with delete_data=True, and then restore a backup or start an empty store",
+        file=path + RECREATING_SUFFIX,
+        offset=0,
+        index=0,
+    )
 
 
 @contextmanager
@@ -410,20 +467,25 @@ def _replace_file(files: Files, directory: int, path: str, name: str, content: b
 
 
 def _lock(files: Files, directory: int, path: str) -> int:
-    descriptor = open_file(files, directory, path, LOCK, OPEN_OR_CREATE)
-    try:
-        if not files.lock(descriptor):
-            holder = read_all(files, descriptor, _LOCK_BYTES).decode(errors="replace").strip(" \n\0")
-            raise DirectoryLocked(
-                f"data directory {path} is in use by {holder or 'another process'}; "
-                "stop that process, or wait until it exits",
-                path=path,
-                holder=holder,
-            )
-    except BaseException:
-        files.close(descriptor)
-        raise
-    return descriptor
+    """Locks the directory until `directory` is closed, and LOCK until the returned descriptor is closed.
+
+    Another program can delete LOCK, and its lock with it. The directory's own lock vanishes only with the data. LOCK
+    names the holder, and is the only lock that releases before 3.1 know.
+    """
+    if files.lock(directory):
+        descriptor = open_file(files, directory, path, LOCK, OPEN_OR_CREATE)
+        with ExitStack() as undo:
+            undo.callback(files.close, descriptor)
+            if files.lock(descriptor):
+                undo.pop_all()
+                return descriptor
+    content = _read_small(files, directory, path, LOCK, _LOCK_BYTES) or b""
+    holder = content.decode(errors="replace").strip(" \n\0")
+    raise DirectoryLocked(
+        f"data directory {path} is in use by {holder or 'another process'}; stop that process, or wait until it exits",
+        path=path,
+        holder=holder,
+    )
 
 
 def _write_holder(files: Files, lock: int, holder: str) -> None:

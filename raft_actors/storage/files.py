@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raft_actors.system import allocate, filesystem_type, open_unnamed, sync, sync_data
+from raft_actors.system import allocate, filesystem_type, open_unnamed, path_of, sync, sync_data
 
 CREATE_NEW: Final = os.O_RDWR | os.O_CREAT | os.O_EXCL
 OPEN_OR_CREATE: Final = os.O_RDWR | os.O_CREAT
@@ -43,6 +43,8 @@ class FileStatus:
     """Device and inode, which identify the file whatever its name."""
     links: int
     """How many names it has, in this directory and in others."""
+    modified_ns: int = 0
+    """When its content last changed."""
 
 
 class Space(NamedTuple):
@@ -118,6 +120,14 @@ class Files:
 
     def close(self, descriptor: int) -> None:
         os.close(descriptor)
+
+    def redirect(self, descriptor: int, *, to: int) -> None:
+        """Atomically closes `descriptor`, and makes its number a duplicate of `to`, with the same lock."""
+        os.dup2(to, descriptor, inheritable=False)
+
+    def path_of(self, descriptor: int) -> str:
+        """The present path of an open file or directory, which may have been renamed."""
+        return path_of(descriptor)
 
     def fstat(self, descriptor: int) -> FileStatus:
         return _status(os.fstat(descriptor))
@@ -202,6 +212,7 @@ def _status(answer: os.stat_result) -> FileStatus:
         size=answer.st_size,
         identity=(answer.st_dev, answer.st_ino),
         links=answer.st_nlink,
+        modified_ns=answer.st_mtime_ns,
     )
 
 

@@ -28,8 +28,10 @@ from raft_actors.storage.custom import LabelledStorage, delete_labelled, read_la
 from raft_actors.storage.directory import (
     IDENTITY,
     LOCK,
+    RECREATING_SUFFIX,
     SEGMENT_SUFFIX,
     SNAPSHOT_SUFFIX,
+    is_recreation_interrupted,
     named_os_errors,
     open_data_directory,
     read_identity,
@@ -57,8 +59,9 @@ STAGING_SUFFIX: Final = ".founding"
 """Suffix of a directory that is being restored (restoring.py) and does not have its final name yet."""
 RESTORING_SUFFIX: Final = ".restoring"
 """Suffix of a directory that is being restored from the archive. It is never taken for an interrupted recovery."""
+_UNFINISHED_SUFFIXES: Final = (STAGING_SUFFIX, RESTORING_SUFFIX, RECREATING_SUFFIX)
 _SIBLING_SUFFIXES: Final = "|".join(
-    (*map(re.escape, (STAGING_SUFFIX, RESTORING_SUFFIX)), rf"{re.escape(QUARANTINE_SUFFIX)}(?:-\w+)?")
+    (*map(re.escape, _UNFINISHED_SUFFIXES), rf"{re.escape(QUARANTINE_SUFFIX)}(?:-\w+)?")
 )
 """A regular expression for the suffixes above. A permanent quarantine adds a dash and 16 random hex digits."""
 
@@ -116,7 +119,7 @@ def try_location(path: str, *, allow_unsafe_data_dir: bool, files: Files) -> Non
         ):
             write_all(files, file, b"\n", 0)
             needs: dict[str, Callable[[], object]] = {
-                "flock": lambda: files.lock(file),
+                "flock": lambda: files.lock(directory) and files.lock(file),
                 SYNC_DATA_CALL: lambda: files.sync_data(file),
                 "fsync of a directory": lambda: files.sync(directory),
                 "hard links": lambda: files.link(directory, LOCK, IDENTITY),
@@ -343,13 +346,14 @@ def quarantine(
     permanently: the directory may hold writes that exist nowhere else. It gets a name of its own, which no later call
     deletes. Raises OSError.
     """
-    if not os.path.isdir(path) or peek_identity(path, group=group, member_id=member_id) != directory_id:
+    files = Files()
+    found = path + RECREATING_SUFFIX if is_recreation_interrupted(files, path) else path
+    if not os.path.isdir(found) or peek_identity(path, group=group, member_id=member_id) != directory_id:
         return None
     quarantined = path + QUARANTINE_SUFFIX + (f"-{os.urandom(8).hex()}" if permanently else "")
     with suppress(FileNotFoundError):
         shutil.rmtree(quarantined)
-    os.rename(path, quarantined)
-    files = Files()
+    os.rename(found, quarantined)
     with closed_after(files, files.open_directory(os.path.dirname(path))) as parent:
         files.sync(parent)  # otherwise a power cut could undo the rename after the new directory has voted
     return quarantined

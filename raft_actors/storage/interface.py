@@ -10,8 +10,8 @@ tests/unit/storage/contract.py checks every implementation for these guarantees:
    dependent on the page cache: whatever recovery kept after the last synced mark is written again and synced first.
 2. `write` is one write group: when it returns, its records and everything before are durable. After a crash a group is
    there as a whole or not at all. If it raises, nothing is promised any more and every later call raises too.
-   It raises, too, if the directory was taken away meanwhile: a start would not find it. A log file that was
-   deleted, replaced or truncated under it is written again before it returns (both for files only).
+   It raises, too, if the directory was renamed or replaced: a start would not find it. A directory or a last log file
+   that was deleted under it is written again before it returns (both for files only).
 3. Recovery returns exactly what was written and synced, or a prefix of the groups that were not; or it raises
    `LogDamaged`. It never returns changed data, and it never drops a group that a synced mark says was synced.
    It joins the log to the newest good snapshot: a log that ends below it, or differs there, is reset.

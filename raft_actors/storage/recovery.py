@@ -103,6 +103,8 @@ class LogFile:
     """Size in bytes; 0 for the file that is being written."""
     before: EntryId
     """The entry before its first record."""
+    end: Position = LOG_START
+    """Where the next file continues this one; `LOG_START` while there is no next file."""
 
 
 def first_needed(files: Sequence[LogFile], to: LogIndex) -> int:
@@ -407,6 +409,7 @@ class _Walk:
         if (self._at, self._chain) != (limit.offset, limit.chain):
             why = f"segment {limit.segment} up to byte {limit.offset} was synced, says the file that continues it"
             raise self._damaged(self._at if broken_at is None else broken_at, why)
+        self._log.files[-1].end = limit
 
     def to_end(self, synced_offset: int) -> None:
         """Replay the newest file. Broken bytes at its end are torn, unless a mark follows them, or they are before

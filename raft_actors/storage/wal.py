@@ -66,14 +66,13 @@ Some file systems report unstable inode numbers or outdated sizes. So if one of 
 file by its name, and accept and sync it if it has exactly our bytes.
 
 Otherwise the segment is *rewritten*: all its bytes go into a new file, which is synced and renamed, and the name is
-synced. A lost IDENTITY is rewritten too. The check follows the sync, so it sees a change before or during the write,
-and `write` returns only when the group and all before it in the segment are durable under the segment's name. A rewrite
-that fails raises `LogDamaged`, after which the member does not restart by itself.
+synced. A lost IDENTITY and a deleted directory are rewritten too. The check follows the sync, so it sees a change
+before or during the write, and `write` returns only when the group and all before it in the segment are durable under
+the segment's path. If a file cannot be rewritten, `LogDamaged` is raised, and the member does not restart by itself.
 
-The same check precedes a new segment and `close`, and `measure` makes it while the log is idle. Only a crash between
-the change and the end of the rewrite goes unnoticed: the next start finds what the other program has left. Earlier
-segments and snapshots are not in memory, but a start notices their loss, and a newer snapshot makes up for it
-(`missing_files`).
+The same check precedes a new segment and `close`. `check_files` makes it every second, and also checks all else that a
+start needs (lost_files.py). Only a crash between the change and the end of the rewrite goes unnoticed: the next start
+finds what the other program has left. The loss of an earlier segment or of a snapshot is reported by that start.
 """
 
 from __future__ import annotations
@@ -82,8 +81,9 @@ import errno
 import logging
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final, NoReturn
 
 from raft_actors.core.effects import HardState, Record
@@ -97,15 +97,15 @@ from raft_actors.storage.directory import (
     named_os_errors,
     open_data_directory,
 )
-from raft_actors.storage.files import Files, read_all
+from raft_actors.storage.files import READ_WRITE, Files, FileStatus, read_all
 from raft_actors.storage.interface import DiskUsage, Reading, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
+from raft_actors.storage.lost_files import DIRECTORY_GONE, FileWatch, Loss, describe_move
 from raft_actors.storage.records import (
     CRC_BYTES,
     Position,
     SegmentHeader,
     encode_group,
-    encode_identity,
     encode_mark,
     encode_segment_header,
     last_crc,
@@ -120,6 +120,9 @@ SEGMENTS_IN_RESERVE: Final = 4
 """A segment counts as full at this fraction of the disk's reserve (1/4), if not earlier."""
 REWRITE_DELAY_S: Final = 0.2
 """Seconds before a lost file is rewritten. A new file would make an `rm -r` of the whole directory fail."""
+REWRITES_MAX: Final = 8
+"""Rewrites in a row after which the member gives up, because another program keeps undoing them."""
+_CHANGED: Final = "another program has deleted, replaced or truncated"
 
 
 class FileStorage:
@@ -142,9 +145,15 @@ class FileStorage:
         self._descriptor: int | None = None
         self._inode: tuple[int, int] | None = None
         """The descriptor's `FileStatus.identity`, once it was needed."""
+        self._intact_status: FileStatus | None = None
+        """The current segment's status when it was last found intact."""
         self._written: list[bytes] = []
         """All bytes of the current segment, in case it has to be rewritten."""
-        self._identity_record = encode_identity(directory.identity)
+        self.watch: Final = FileWatch(directory)
+        self._is_in_place = True
+        """Whether the last check has found the directory at its path."""
+        self._recreation_failure: str | None = None
+        """Why the last attempt to make the deleted directory again has failed, if it has."""
         self._end = log.continues
         """The position at which the next record is written."""
         self._marked, self._has_groups = True, False
@@ -205,14 +214,9 @@ class FileStorage:
         return sum(each.size for each in self._log_files) + self._end.offset
 
     def measure(self) -> DiskUsage | None:
-        """Rewrite lost files, refill the reserve and measure the disk; None if the disk rejects that.
-
-        Raises `LogDamaged` if a rewrite fails.
-        """
+        """Refill the reserve and measure the disk; None if the disk rejects that."""
         directory = self._directory
         try:
-            if self._failure is None:
-                self._rewrite_lost_files(self._end)
             is_free_usable = directory.reserve.refill()
             space = self._files.space(directory.descriptor)
             names = self._files.list_names(directory.descriptor)
@@ -283,24 +287,6 @@ class FileStorage:
     def open_snapshot(self, index: LogIndex) -> SnapshotReader:
         return SnapshotReader(self._directory, self._name_of(index))
 
-    def is_in_place(self) -> bool:
-        """Whether the next start would find this directory. Any thread may ask. Raises OSError."""
-        return self._directory.is_in_place()
-
-    def missing_files(self, snapshot_index: LogIndex) -> list[str]:
-        """Returns the files that a start from this snapshot would need beside it, and that are gone or cut short.
-
-        Any thread may ask. Raises OSError.
-        """
-        end = self._end  # read first: a file only grows meanwhile
-        log_files = list(self._log_files)
-        sizes = {IDENTITY: len(self._identity_record)}
-        # Without a snapshot, a start also needs the files before the first entry: they hold the genesis.
-        first = first_needed(log_files, snapshot_index) if snapshot_index else 0
-        for each in log_files[first:]:
-            sizes[segment_name(each.number)] = end.offset if each.number == end.segment else each.size
-        return [name for name, size in sizes.items() if not self._directory.holds(name, size)]
-
     def compact(self, to: LogIndex) -> None:
         """Remove the files that hold only entries up to and including `to`, and older snapshots than that one.
 
@@ -315,8 +301,7 @@ class FileStorage:
             return
         # A newer snapshot will do: it may have been written because the file of this one was lost.
         if not any(self._is_complete(name) for name in snapshots.values() if name.index >= to):
-            writer = self._writer  # read before `_covered`, which the snapshot thread changes first
-            written = writer.index if writer is not None and writer.committed else self._covered
+            written = self._snapshot_index
             assert to <= written, f"compaction to {to}, and the newest snapshot is that of {written}"
             return  # the file is lost: keep the log, and the member, whose memory may be the last copy of the state
         self._remove_segments(to)
@@ -328,6 +313,12 @@ class FileStorage:
             self._next_segment(self._state.hard_state, self._state.last)
             self.mark_synced()
             self._remove_segments(to)
+
+    @property
+    def _snapshot_index(self) -> LogIndex:
+        """The index of the newest durable snapshot; 0 without one."""
+        writer = self._writer  # read before `_covered`, which the snapshot thread changes first
+        return writer.index if writer is not None and writer.committed else self._covered
 
     def _is_complete(self, name: SnapshotName) -> bool:
         """Whether this snapshot can be opened, and has the size that was written."""
@@ -401,7 +392,10 @@ class FileStorage:
     def _create_segment(
         self, number: int, hard_state: HardState, before: EntryId, continues: Position, opening_bytes: int
     ) -> None:
-        """Creates a segment with a durable header and name, and continues the log there. Raises `StorageFailed`."""
+        """Creates a segment with a durable header and name, and continues the log there.
+
+        Raises `StorageFailed`, or FileNotFoundError if the directory was deleted. The latter changes nothing.
+        """
         header = SegmentHeader(
             identity=self._directory.identity,
             start_count=self._start_count,
@@ -414,7 +408,6 @@ class FileStorage:
         # The header holds an offset that depends on its own size, so it is encoded twice.
         size = len(encode_segment_header(header)[0])
         data, chain = encode_segment_header(replace(header, opening_end=size + opening_bytes))
-        self._end = Position(number, 0, 0)
         try:
             with self._directory.naming:
                 descriptor = self._directory.create(segment_name(number))
@@ -423,9 +416,14 @@ class FileStorage:
                 self._directory.write(descriptor, data, 0)
                 self._files.sync(descriptor)
                 self._files.sync(self._directory.descriptor)
+        except FileNotFoundError:
+            raise
         except OSError as rejection:
+            self._end = Position(number, 0, 0)
             self._fail(rejection)
         self._end, self._written = Position(number, size, chain), [data]
+        if self._log_files:
+            self._log_files[-1].end = continues
         self._log_files.append(LogFile(number=number, size=0, before=before))
 
     @property
@@ -435,8 +433,12 @@ class FileStorage:
     def _next_segment(self, hard_state: HardState, before: EntryId) -> None:
         """Continues the log in a new segment. `hard_state` and `before` are term, vote and the last entry so far."""
         self._keep_files(self._end)  # the last moment at which this segment is in memory
-        self._log_files[-1].size = self._end.offset
-        self._create_segment(self._end.segment + 1, hard_state, before, self._end, 0)
+        full, end = self._log_files[-1], self._end
+        try:
+            self._create_segment(end.segment + 1, hard_state, before, end, 0)
+        except FileNotFoundError:
+            return  # the log continues in the full segment, whose next write makes the directory again
+        full.size = end.offset
         self._marked, self._has_groups = False, False
 
     def _close_segment(self) -> None:
@@ -481,14 +483,9 @@ class FileStorage:
         ) from rejection
 
     def _require_in_place(self) -> None:
-        """Raises if the directory is no longer at its path: no start finds it, so a write there is not durable."""
-        try:
-            if not self._directory.is_in_place():
-                raise FileNotFoundError(
-                    errno.ENOENT, "its directory was removed or replaced while the member was running"
-                )
-        except OSError as rejection:
-            self._fail(rejection)
+        """Raises if the last check did not find the directory at its path: a write there is not durable."""
+        if not self._is_in_place:
+            self._fail(OSError(errno.ENOENT, "its directory was removed or replaced while the member was running"))
 
     def _require_usable(self) -> None:
         assert not self._closed, "the storage was closed"
@@ -500,6 +497,71 @@ class FileStorage:
 
     # -- files that another program has changed
 
+    def check_files(self) -> Loss | None:
+        """Checks all that a start needs, and rewrites what is in memory. Returns what a start would still lack.
+
+        Reads only files that have changed since the last call. Raises `LogDamaged` if the last segment or IDENTITY
+        cannot be rewritten.
+        """
+        self._require_usable()
+        try:
+            self._rewrite_lost_files(self._end)
+            if not self._is_in_place:
+                return Loss(self._recreation_failure or describe_move(self._directory))
+            lost_markers = self._rewrite_markers()
+            return self._check_earlier_files() or (_loss_of(lost_markers) if lost_markers else None)
+        except OSError as rejection:
+            return Loss(f"its data directory cannot be checked ({rejection})")
+
+    def _rewrite_markers(self) -> list[str]:
+        """Returns the markers that are still lost. Raises OSError."""
+        if not (lost := self.watch.lost_markers()):
+            return []
+        time.sleep(REWRITE_DELAY_S)
+        for name in lost:
+            with suppress(OSError, StorageError):
+                if self._directory.is_in_place():
+                    self.watch.rewrite(name)
+                    _warn_of_rewrite(f"{self._directory.path}/{name}")
+        return self.watch.lost_markers()
+
+    def _check_earlier_files(self) -> Loss | None:
+        """Checks the newest snapshot, and the segments before the last one. Raises OSError."""
+        index, log_files = self._snapshot_index, self._log_files
+        snapshot = self._name_of(index)
+        self.watch.retain({snapshot.file, *(segment_name(each.number) for each in log_files)})
+        changed = [at for at, each in enumerate(log_files[:-1]) if not self._is_earlier_segment_intact(each)]
+        # Without a snapshot, a start also needs the files before the first entry: they hold the genesis.
+        first = first_needed(log_files, index) if index else 0
+        lost = [segment_name(log_files[at].number) for at in changed if at >= first]
+        if index and not self.watch.is_intact(snapshot.file, partial(self._is_complete, snapshot)):
+            lost.append(f"its snapshot of index {index}")
+        if lost:
+            begins = min(each.before.index for each in log_files[changed[-1] + 1 :]) if changed else 0
+            return _loss_of(lost, LogIndex(max(begins, index + 1)))
+        if changed:
+            self._remove_changed([log_files[at] for at in changed])
+        return None
+
+    def _is_earlier_segment_intact(self, file: LogFile) -> bool:
+        """The CRC at a segment's end depends on all bytes before it, so it tells the segment from any other file."""
+        name = segment_name(file.number)
+
+        def has_its_crc() -> bool:
+            crc = self._directory.read(name, CRC_BYTES, file.end.offset - CRC_BYTES)
+            return len(crc) == CRC_BYTES and last_crc(crc) == file.end.chain
+
+        return self.watch.is_intact(name, has_its_crc)
+
+    def _remove_changed(self, covered: list[LogFile]) -> None:
+        """A start skips a missing segment that its snapshot covers, but rejects other bytes under its name."""
+        for each in covered:
+            with suppress(FileNotFoundError):
+                self._files.unlink(self._directory.descriptor, segment_name(each.number))
+        with self._directory.naming:
+            self._files.sync(self._directory.descriptor)
+        self._log_files[:] = [each for each in self._log_files if each not in covered]
+
     def _keep_files(self, checked: Position) -> None:
         """Like `_rewrite_lost_files`, but a check that the disk rejects raises `StorageFailed`."""
         try:
@@ -508,14 +570,24 @@ class FileStorage:
             self._fail(rejection)
 
     def _rewrite_lost_files(self, checked: Position) -> None:
-        """Rewrites the current segment and IDENTITY if need be. `checked` is the segment's end at the last check.
+        """Rewrites the directory, the current segment and IDENTITY until all are intact, and sets `_is_in_place`.
 
-        Raises `LogDamaged`, or OSError if the files cannot be checked.
+        `checked` is the segment's end at the last check. Raises `LogDamaged`, or OSError if a check fails.
         """
-        if not self._is_segment_intact(checked):
-            self._rewrite(segment_name(self._end.segment), self._written)
-        if not self._directory.holds(IDENTITY, len(self._identity_record)):
-            self._rewrite(IDENTITY, [self._identity_record])
+        directory, self._recreation_failure = self._directory, None
+        for _ in range(REWRITES_MAX):
+            # The directory is checked first: a deletion that begins after this check shows in the files.
+            self._is_in_place = directory.is_in_place()
+            if not self._is_in_place:
+                if not (directory.is_deleted() and self._recreate_directory()):
+                    return
+            elif not self._is_segment_intact(checked):
+                self._rewrite(segment_name(self._end.segment))
+            elif not self.watch.is_unchanged(IDENTITY):
+                self._rewrite(IDENTITY)
+            else:
+                return
+        self._fail_as_damaged(directory.path, "another program keeps changing it")
 
     def _is_segment_intact(self, checked: Position) -> bool:
         """Makes the three checks of the module docstring. Raises OSError."""
@@ -528,35 +600,71 @@ class FileStorage:
         self._inode = self._inode or self._files.fstat(self._descriptor).identity
         if named.identity != self._inode or named.size != self._end.offset:
             return self._directory.confirm(name, b"".join(self._written), 0)
-        crc = read_all(self._files, self._descriptor, CRC_BYTES, checked.offset - CRC_BYTES)
-        return last_crc(crc) == checked.chain
+        if named != self._intact_status:
+            crc = read_all(self._files, self._descriptor, CRC_BYTES, checked.offset - CRC_BYTES)
+            self._intact_status = named if last_crc(crc) == checked.chain else None
+        return self._intact_status is not None
 
-    def _rewrite(self, name: str, parts: Sequence[bytes]) -> None:
-        """Does nothing if the whole directory was taken away, which `write` reports."""
+    def _rewrite(self, name: str) -> None:
+        """Rewrites the current segment or IDENTITY. Does nothing if the whole directory goes meanwhile."""
+        time.sleep(REWRITE_DELAY_S)
         if not self._directory.is_in_place():
             return
-        time.sleep(REWRITE_DELAY_S)
         file = f"{self._directory.path}/{name}"
-        cause = f"another program has deleted, replaced or truncated {file}"
         try:
-            descriptor = self._directory.replace(name, parts)
+            if name == IDENTITY:
+                self.watch.rewrite(IDENTITY)
+            else:
+                self._continue_in(self._directory.replace(name, self._written))
+        except FileNotFoundError:
+            return  # the other program has deleted the new file too, or the directory
         except OSError as rejection:
-            if not self._directory.is_in_place():
-                return
-            self._failure = f"{cause}, and writing it again failed: {rejection.strerror or rejection}"
-            raise LogDamaged(
-                f"{self._failure}; acknowledged writes may be missing, so unless you can put back a complete copy of "
-                "the file, replace this member (`raft-kv member replace`) or restore a backup",
-                file=file,
-                offset=0,
-                index=self._state.last.index,
-            ) from rejection
-        if name == IDENTITY:
-            self._files.close(descriptor)
-        else:
-            self._close_segment()
-            self._descriptor = descriptor
-        LOG.warning("%s, so its member has written it again: keep other programs out of the data directory", cause)
+            if self._directory.is_in_place():
+                self._fail_as_damaged(file, rejection.strerror or rejection, rejection)
+            return
+        _warn_of_rewrite(file)
+
+    def _recreate_directory(self) -> bool:
+        """Returns whether to check again. A failure leaves the member running: its memory has the last copy."""
+        time.sleep(REWRITE_DELAY_S)
+        name = segment_name(self._end.segment)
+        try:
+            if self._directory.is_deleted():
+                self.watch.recreate_directory(name, b"".join(self._written))
+                self._continue_in(self._directory.open(name, READ_WRITE))
+        except FileNotFoundError:
+            pass  # the other program is still deleting
+        except (OSError, StorageError) as rejection:
+            self._recreation_failure = (
+                f"{DIRECTORY_GONE}, and making it again has failed ({rejection}): fix that, or save a backup "
+                "(`raft-kv snapshot save`) before the next write"
+            )
+            return False
+        return True
+
+    def _continue_in(self, descriptor: int) -> None:
+        self._close_segment()
+        self._descriptor = descriptor
+
+    def _fail_as_damaged(self, file: str, why: object, cause: OSError | None = None) -> NoReturn:
+        self._failure = f"{_CHANGED} {file}, and writing it again failed: {why}"
+        raise LogDamaged(
+            f"{self._failure}; acknowledged writes may be missing, so unless you can put back a complete copy of "
+            "the file, replace this member (`raft-kv member replace`) or restore a backup",
+            file=file,
+            offset=0,
+            index=self._state.last.index,
+        ) from cause
+
+
+def _loss_of(names: list[str], snapshot_index: LogIndex = LogIndex(0)) -> Loss:
+    listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more files" if len(names) > 3 else "")
+    return Loss(f"{_CHANGED} {listed}, and the member has yet to write that data again", snapshot_index)
+
+
+def _warn_of_rewrite(file: str) -> None:
+    advice = "keep other programs out of the data directory"
+    LOG.warning("%s %s, so its member has written it again: %s", _CHANGED, file, advice)
 
 
 def is_file_storage(open_storage: object) -> bool:

@@ -74,8 +74,9 @@ def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], No
             victim = next(m for m in status.members if (m.id == leads) == (who == "the leader"))
             began_s = time.monotonic()
             assert victim.pid is not None, "a member in step has a process"
-            shutil.rmtree((directory / NAME / str(victim.id)).rename(directory / "lost"))  # at once, as a disk goes
+            lost = (directory / NAME / str(victim.id)).rename(directory / "lost")  # at once, as a disk goes
             os.kill(victim.pid, signal.SIGKILL)
+            shutil.rmtree(lost)
             progress(f"member {victim.id}, {who}, is killed and its disk removed")
             _wait_for_replacement(victim.id, victim.directory_id, progress, began_s)
             seconds = time.monotonic() - began_s

@@ -1,7 +1,8 @@
 """The first step of a shutdown: make sure that the members have the files from which the next start resumes.
 
 Suppose that a cleaning job has deleted or truncated a member's snapshots. The member still works, because its state is
-in memory, but a shutdown would destroy that last copy. So the member first writes another snapshot.
+in memory, but a shutdown would destroy that last copy. The member notices that within a second, and writes another
+snapshot (storage/lost_files.py). The shutdown has it check at once, and waits for that snapshot.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
-from raft_actors.peer.disk_faults import DIRECTORY_EMPTY, DIRECTORY_GONE
+from raft_actors.peer.disk_faults import DIRECTORY_EMPTY
+from raft_actors.storage.lost_files import DIRECTORY_GONE
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -36,7 +38,7 @@ SNAPSHOT_S_MAX: Final = 86_400.0
 def renew_lost_files(
     group: str, peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, report: Callable[[str], None]
 ) -> dict[MemberId, str]:
-    """Has each member that lacks a file write a snapshot. Returns a message for each member that still lacks one."""
+    """Waits for the snapshot of each member that lacks a file. Returns a message for each that still lacks one."""
     found = _check_files(peers)
     if {found.get(each) for each in peers} == {DIRECTORY_EMPTY}:
         LOG.warning(
@@ -47,15 +49,13 @@ def renew_lost_files(
     found = {each: why for each, why in found.items() if why != DIRECTORY_EMPTY}  # nothing is left to save
     if not found:
         return {}
-    # A snapshot would not help such a member, and the new entry for it would end the member's process.
-    without_directory = {each: why for each, why in found.items() if why == DIRECTORY_GONE}
+    # A snapshot would not help such a member.
+    without_directory = {each: why for each, why in found.items() if why.startswith(DIRECTORY_GONE)}
     lacking = {each: peers[each] for each in found.keys() - without_directory}
     calls = {each: begin(peer, "save_snapshot", SNAPSHOT_S_MAX) for each, peer in lacking.items()}
     begun = [call for call in calls.values() if call is not None]
     deadline, work = Deadline(timeout_s, STALL_S), MemberWork(group)
     while len(wait_for_all(begun, POLL_S)) < len(begun) and not deadline.has_passed and deadline.stalled_s < STALL_S:
-        for peer in peers.values():  # a new snapshot needs a higher index, and only the leader can append an entry
-            begin(peer, "propose", b"")
         report(f"shutting down: {work.poll(deadline) or 'replacing a lost snapshot'}")
     still_lacking = without_directory | _check_files(lacking, silent="it lacked a file, and no longer answers")
     return {

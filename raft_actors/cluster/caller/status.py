@@ -9,7 +9,7 @@ A row's `error` is the first of these that exists:
    attached to its peer (`_status_rows`).
 2. For an unreachable member, the reason why the keeper waits for it (`with_missing_members`).
 3. What the member says: the peer's error, or else the `failure` of either actor, or else its `hung_call`, or else
-   the server's error, or else its `divergence` (`status_of`).
+   the server's error, or else its `divergence`, or else the files that it has lost (`status_of`).
 4. For an unreachable member, a recent kill by Ray's memory monitor (`_with_memory_kills`).
 5. For an unreachable member, `SILENT`: a fixed text that says only that the member does not answer.
 
@@ -134,7 +134,8 @@ class MemberStatus:
     incarnation: int | None = None
     uptime_s: float | None = None
     error: str | None = None
-    """What the member is waiting for, or its current error, or else its persister's error of the last five minutes."""
+    """What the member is waiting for, or its current error, or the files that it has lost and has yet to write again,
+    or else its persister's error of the last five minutes."""
     failure: str | None = None
     """Why the member has failed, or the exception that keeps repeating in its peer or server. None if the member is
     only waiting."""
@@ -260,7 +261,7 @@ def status_of(answers: MemberAnswers) -> MemberStatus:
     is_still_retrying = failure and peer.get("state") != "failed"
     error = peer.get("error") or failure or peer.get("hung_call") or server.get("error") or peer.get("divergence")
     columns |= {
-        "error": error or peer.get("persister_error"),
+        "error": error or peer.get("lost_files") or peer.get("persister_error"),
         "failure": failure,
         "failure_count": failing["failure_count"] if is_still_retrying else 0,
         "niceness": max((each["niceness"] for each in (peer, server) if "niceness" in each), default=None),

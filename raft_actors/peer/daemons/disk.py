@@ -2,8 +2,8 @@
 
 The peer's engine queues the writes. All queued log writes form one *write group* with a single fsync, and the engine is
 told when they are durable. When the log is idle, a *synced mark* is appended: a record which tells crash recovery that
-everything before it was synced. Between writes, the disk's free space is measured for the engine.
-disk/schedule.py says when.
+everything before it was synced. Between writes, the disk's free space is measured for the engine, and the
+files are checked (file_check.py). disk/schedule.py says when.
 
 `close_storage` closes the storage only after every writer has ended, because a hung write may still reach the log.
 Closing appends a synced mark, which would land in the middle of that write and make the log unreadable. Closing also
@@ -22,6 +22,7 @@ from typing import TypeAlias
 from raft_actors.core.effects import Compact, Persist
 from raft_actors.errors import StorageError
 from raft_actors.peer.daemons.daemon import Daemon
+from raft_actors.peer.daemons.file_check import FileCheck
 from raft_actors.peer.daemons.queues import Queues
 from raft_actors.peer.disk.schedule import DiskSchedule, in_groups
 from raft_actors.peer.disk_faults import WriteWatch
@@ -36,6 +37,7 @@ class DiskDaemon:
         storage: Storage,
         queues: Queues,
         schedule: DiskSchedule,
+        file_check: FileCheck,
         watch: WriteWatch,
         finish_sync: Callable[[float], None],
     ) -> None:
@@ -46,14 +48,16 @@ class DiskDaemon:
         self._finish_sync = finish_sync
         """Follows each sync, and waits if a slow disk is injected (`Environment.finish_sync`)."""
         self._schedule = schedule
+        self._file_check = file_check
         self.write_count, self.write_s = 0, 0.0
         """Groups of writes that were synced, and how long that took."""
 
     def run(self, stop: threading.Event) -> None:
         """Write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
-            # Sleep until a write is queued, or until a measurement or a synced mark is due.
-            self._queues.disk.wait(0.0 if stop.is_set() else self._schedule.due_s - time.monotonic())
+            # Sleep until a write is queued, or until a measurement, a check or a synced mark is due.
+            due_s = min(self._schedule.due_s, self._file_check.due_s)
+            self._queues.disk.wait(0.0 if stop.is_set() else due_s - time.monotonic())
             is_stopping = stop.is_set()  # read before the queue: the last write is queued before `stop` is set
             if self._write_queued():
                 continue
@@ -71,6 +75,9 @@ class DiskDaemon:
         """Write everything queued now; returns False if the queue is empty."""
         writes = [self._queues.writes.popleft() for _ in range(len(self._queues.writes))]
         self._write_and_compact(writes)
+        if time.monotonic() >= self._file_check.due_s:
+            with self._watch:
+                self._file_check.run()
         self._measure_if_due()
         return bool(writes)
 

@@ -31,7 +31,8 @@ Why this is safe, and always makes progress:
 - A member that is low on disk space frees some. It takes a snapshot when its state has shrunk or its log has used a
   part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to fit.
 - If a snapshot's file cannot be read, the member takes a new snapshot, and reads that back. The new snapshot needs a
-  higher index, so an idle leader appends an empty entry (`needs_entry`).
+  higher index, so an idle leader appends an empty entry (`needs_entry`), and an idle follower asks its leader for one.
+  The same follows if another program has deleted a file that a start needs (`files_checked`).
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ from raft_actors.protocol.application_messages import Provenance
 from raft_actors.protocol.slices import Slice, SliceRequest
 from raft_actors.retry import RetryTimer
 from raft_actors.storage.interface import DiskUsage
+from raft_actors.storage.lost_files import Loss
 
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""
@@ -111,6 +113,8 @@ class SnapshotManager:
         """For each request that is waiting: the index that the snapshot must reach."""
         self.error: str | None = None
         """Why the last job failed; None after a success."""
+        self.loss: str | None = None
+        """What a start would lack, according to the last check of the files."""
         self._renew_after: LogIndex | None = None
         """The index beyond which a renewed snapshot is due, if one is."""
         self._renewed_index = LogIndex(0)
@@ -160,6 +164,14 @@ class SnapshotManager:
             self._ports.note("snapshot_damaged", {"why": why, "warning": "the member writes a new snapshot"})
             self._renewed_index = LogIndex(0)
             self.renew(index)
+
+    def files_checked(self, loss: Loss | None) -> None:
+        """Renews the snapshot if that makes up for the loss, unless one that was stored since the check does."""
+        if loss is not None and self.loss is None:
+            self._ports.note("files_lost", {"why": loss.why, "warning": "keep other programs out of the directory"})
+        self.loss = None if loss is None else loss.why
+        if loss is not None and loss.snapshot_index > self._stored_index:
+            self.renew(LogIndex(loss.snapshot_index - 1))
 
     @property
     def renewal_index(self) -> LogIndex:

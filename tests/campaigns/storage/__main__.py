@@ -1,4 +1,4 @@
-"""Runs the storage campaigns: `python -m tests.campaigns.storage crashes|damage|io-errors|fuzz|all`.
+"""Runs the storage campaigns: `python -m tests.campaigns.storage crashes|damage|io-errors|lost-files|fuzz|all`.
 
 `--json` stops at the first finding, and prints it as a last line of JSON. A run with `--json` or `--first` is neither
 recorded nor resumed.

@@ -1,4 +1,4 @@
-"""The table of the four storage campaigns, and the function that runs one unit under a memory limit.
+"""The table of the five storage campaigns, and the function that runs one unit under a memory limit.
 
 This is not in `__main__.py`, because worker processes cannot import that.
 """
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tests.campaigns import UnitResult
-from tests.campaigns.storage import crashes, damage, failures
+from tests.campaigns.storage import crashes, damage, failures, lost_files
 from tests.campaigns.storage.memory import limit_address_space
 
 
@@ -85,6 +85,17 @@ KINDS: Final[Mapping[str, Kind]] = {
             "segments begun by a compaction",
         ),
     ),
+    "lost-files": Kind(
+        run_unit=lost_files.run_unit,
+        noun="steps",
+        units=100,
+        items_per_unit=lost_files.STEPS_PER_UNIT,
+        must_be_seen=(
+            "starts",
+            "directory deleted",
+            *(f"{kind} {change}" for kind in (".seg", ".snap", "small file") for change in lost_files.CHANGES[:3]),
+        ),
+    ),
     "fuzz": Kind(
         run_unit=_fuzz,
         noun="inputs",
@@ -97,5 +108,6 @@ KINDS: Final[Mapping[str, Kind]] = {
 
 def run_unit(unit: int, *, kind: str, first: int) -> UnitResult:
     """Runs unit `first + unit` of a campaign under the memory limit."""
-    limit_address_space()
+    if kind != "lost-files":  # the threads of its peer reserve more address space
+        limit_address_space()
     return KINDS[kind].run_unit(first + unit)

@@ -1,4 +1,4 @@
-"""Tests the four storage campaigns: a short run of each passes on the real code, and detects planted bugs."""
+"""Tests the five storage campaigns: a short run of each passes on the real code, and detects planted bugs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raft_actors.storage.wal import FileStorage
 from tests.campaigns import UnitResult
 from tests.campaigns.mutants.scratch import UNFINISHED_BYTECODE
 from tests.campaigns.outcome import ROOT
-from tests.campaigns.storage import crashes, damage, directories, failures, fuzz
+from tests.campaigns.storage import crashes, damage, directories, failures, fuzz, lost_files
 from tests.campaigns.storage.found import Found
 from tests.campaigns.storage.memory import measured
 from tests.campaigns.storage.target import Decoder
@@ -396,3 +396,18 @@ class TestCommandLine:
             timeout=60,
         )
         assert ended.returncode == 2
+
+
+# -- lost files --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+class TestLostFiles:
+    def test_the_real_member_passes(self) -> None:
+        outcome = lost_files.run_unit(1, steps=60)
+        assert outcome.findings == ()
+        assert outcome.counters["starts"] > 0
+
+    def test_a_member_that_overlooks_its_earlier_files_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(FileStorage, "_check_earlier_files", nothing_happens)
+        assert rules(lost_files.run_unit(1)) == {"a start fails"}

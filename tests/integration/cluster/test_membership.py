@@ -30,11 +30,11 @@ from tests.support.cluster.world import (
     Tally,
     actors_of,
     all_running,
-    delete_at_once,
     eventually,
     keeper_of,
     kill_process,
     shutting_down,
+    take_away,
 )
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -100,7 +100,7 @@ class TestALostDisk:
         with load(counted) as running:
             lost = follower(members)
             before = status_of(name, lost)
-            delete_at_once(Path(module_data_dir) / name / str(lost))
+            take_away(Path(module_data_dir) / name / str(lost))
             kill_process(before.pid)
             eventually(lambda: status_of(name, lost).state == "uninitialised")
             running.wait_for_more()
@@ -128,7 +128,7 @@ class TestALostDisk:
             with load(counted) as running:
                 lost = follower(counted.members)
                 before = status_of(group_name, lost)
-                delete_at_once(Path(data_dir) / group_name / str(lost))
+                take_away(Path(data_dir) / group_name / str(lost))
                 kill_process(before.pid)
                 eventually(
                     lambda: (now := status_of(group_name, lost)).voter and now.directory_id != before.directory_id,

@@ -6,6 +6,8 @@ import os
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +17,9 @@ import ray
 from raft_actors import faults, kv
 from raft_actors.cluster.caller import shutdown
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, PeerFailed, StorageError, UnknownStore
+from raft_actors.errors import ConfigError, DirectoryLocked, PeerFailed, RaftActorsError, StorageError, UnknownStore
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
+from raft_actors.storage.inspection import inspect_directory
 from tests.support.cluster.world import FAST, actors_of, all_running, eventually, keeper_of, kill_process, leader_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -91,6 +94,7 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
     Path(data_dir, group_name, "0").rename(Path(data_dir, "elsewhere"))
+    eventually(lambda: errors_of(group_name))
     with pytest.raises(StorageError, match=r"directory was deleted, renamed or replaced.*save a backup"):
         kv.shutdown(group_name)
     backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
@@ -150,6 +154,90 @@ def test_a_store_whose_files_were_changed_resumes_with_every_write(
     kv.shutdown(group_name)
     store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
     assert [store.get(f"key/{number}") for number in range(40)] == list(range(40))
+
+
+def crash(group: str) -> None:
+    """Ends the group's actors without a shutdown, as the end of Ray does."""
+    for actor in [ray.get_actor(name, namespace=NAMESPACE) for name in actors_of(group)]:  # the keeper first
+        ray.kill(actor)
+    eventually(lambda: not actors_of(group))
+
+
+def errors_of(group: str) -> list[str]:
+    return [member.error for member in kv.status(group).members if member.error]
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("lost", ["oldest segment", "folder", "lock"])
+def test_a_store_makes_up_for_lost_files_without_a_shutdown(
+    group_name: str, data_dir: str, members: int, lost: str
+) -> None:
+    config = kv.Config(raft=replace(FAST, segment_bytes=4096))
+    store = kv.start(group_name, members=members, data_dir=data_dir, config=config)
+    for number in range(40):
+        store.put(f"key/{number}", bytes(300))
+    kv.membership(group_name).wait_for_all()
+    directories = [Path(data_dir, group_name, str(each)) for each in range(members)]
+    if lost == "folder":
+        shutil.rmtree(Path(data_dir, group_name))
+        store.put("key/0", bytes(300))
+    for member_id, directory in enumerate(directories):
+        if lost == "oldest segment":
+            min(directory.glob("*.seg")).unlink()
+        elif lost == "lock":
+            (directory / "LOCK").unlink()
+            with pytest.raises(DirectoryLocked):
+                inspect_directory(str(directory), group=group_name, member_id=MemberId(member_id))
+    replacement = "LOCK" if lost == "lock" else "*.snap"
+    eventually(lambda: all(any(each.glob(replacement)) for each in directories) and not errors_of(group_name))
+    crash(group_name)
+    store = kv.start(group_name, data_dir=data_dir, config=config)
+    assert [store.get(f"key/{number}") for number in range(40)] == [bytes(300)] * 40
+    kv.membership(group_name).wait_for_all()
+    shutil.rmtree(directories[0])
+    kv.shutdown(group_name, delete_data=True)
+    assert not Path(data_dir, group_name).exists()
+
+
+@pytest.mark.slow_cluster
+def test_an_idle_follower_alone_replaces_its_lost_snapshot(group_name: str, data_dir: str) -> None:
+    kv.start(group_name, data_dir=data_dir, config=CONFIG)
+    follower = (leader_of(group_name) + 1) % 3
+    save_twice(group_name, follower)
+    delete_files(data_dir, f"*/{follower}/*.snap")
+    eventually(lambda: any(Path(data_dir).glob(f"*/{follower}/*.snap")) and not errors_of(group_name))
+
+
+@pytest.mark.slow_cluster
+def test_a_crash_while_a_directory_is_made_again_gives_an_error_whose_advice_helps(
+    group_name: str, data_dir: str
+) -> None:
+    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).put("a", 1)
+    crash(group_name)
+    directory = Path(data_dir, group_name, "0")
+    shutil.rmtree(directory)
+    directory.with_suffix(".recreating").mkdir(0o700)
+    with pytest.raises(RaftActorsError, match=r"deleted while its member was running.*delete_data=True"):
+        kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG)
+    with suppress(PeerFailed):
+        kv.shutdown(group_name, delete_data=True)
+    assert kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).get("a") is None
+
+
+@pytest.mark.slow_cluster
+def test_a_member_that_crashed_while_it_made_its_directory_again_can_be_replaced(
+    group_name: str, data_dir: str
+) -> None:
+    kv.start(group_name, data_dir=data_dir, config=CONFIG).put("a", 1)
+    crash(group_name)
+    directory = Path(data_dir, group_name, "1")
+    shutil.rmtree(directory)
+    directory.with_suffix(".recreating").mkdir(0o700)
+    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
+    eventually(lambda: "member replace" in str(errors_of(group_name)))
+    kv.membership(group_name).replace(1)
+    eventually(lambda: all_running(group_name))
 
 
 @pytest.mark.slow_cluster

@@ -11,7 +11,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -337,14 +336,14 @@ def run_scenario(program: str, directory: str, *, timeout_s: float = 280) -> dic
     return found
 
 
-def delete_at_once(directory: Path) -> None:
-    """Deletes a running member's directory. In a slow `rmtree`, the member would write its deleted files again."""
-    shutil.rmtree(directory.rename(directory.with_name("deleted")))
+def take_away(directory: Path) -> None:
+    """Takes a running member's directory away, as if its disk were lost. The member would make a deleted one again."""
+    directory.rename(Path(tempfile.mkdtemp(dir=directory.parents[1], prefix="lost-"), directory.name))
 
 
 def lose_member_1(group: raft_actors.Group, data_dir: str) -> None:
     actors = group.peers[1], group.servers[1]
-    delete_at_once(Path(data_dir, group.name, "1"))
+    take_away(Path(data_dir, group.name, "1"))
     for actor in actors:
         ray.kill(actor)
     eventually(lambda: not kv.status(group.name).has_quorum)

@@ -203,7 +203,7 @@ class FaultyFiles:
         return path
 
     def lstat(self, path: str) -> FileStatus:
-        if path == PATH and not self.exists:
+        if (path == PATH and not self.exists) or path.startswith(f"{PATH}."):
             raise FileNotFoundError(errno.ENOENT, path)
         return FileStatus(mode=stat.S_IFDIR | 0o700, uid=0, size=0, identity=(1, 1), links=2)
 
@@ -378,7 +378,7 @@ class FaultyFiles:
         self.changes.append(Change(inode=None, name=name, target=None))
 
     def lock(self, descriptor: int) -> bool:
-        inode = self._file(descriptor)
+        inode = self.descriptors[descriptor].inode
         if any(other.locks and other.inode is inode for other in self.descriptors.values()):
             return False
         self.descriptors[descriptor].locks = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import threading
 import time
 from contextlib import closing, nullcontext
@@ -14,6 +15,7 @@ import pytest
 from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
 from raft_actors.peer import disk_faults
 from raft_actors.peer import peer as peer_module
+from raft_actors.peer.daemons import file_check
 from raft_actors.peer.disk_faults import WriteWatch
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
@@ -198,14 +200,39 @@ def test_the_check_before_a_shutdown_makes_up_for_a_truncated_file(
         assert not storage.recovered.torn_bytes
 
 
-def test_the_check_before_a_shutdown_reports_a_directory_that_was_moved(begin: Begin, tmp_path: Path) -> None:
+@pytest.mark.parametrize("pattern", ["*.snap", "*1.seg", "."])
+def test_an_idle_member_names_a_loss_until_it_has_written_the_data_again(
+    begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    monkeypatch.setattr(file_check, "CHECK_S", 0.005)
+    node = NodeWithFiles(tmp_path, segment_bytes_max=1)
+    peer = leading(begin, node)
+    if pattern != "*1.seg":
+        peer.save_snapshot(LONG_S)
+    committed, node.files.snapshot_fault = peer.status()["commit_index"], errno.ENOSPC
+    if pattern == ".":
+        shutil.rmtree(node.path.rename(tmp_path / "deleted"))
+    else:
+        next(node.path.glob(pattern)).unlink()
+    wait_for(lambda: "has yet to write that data again" in str(peer.status()["lost_files"]))
+    node.files.snapshot_fault = None
+    wait_for(lambda: peer.status()["lost_files"] is None)
+    peer.kill(LONG_S)
+    with closing(node.open_storage(nullcontext)) as storage:
+        assert storage.recovered.snapshot.last.index >= committed > 0
+
+
+def test_an_idle_member_keeps_running_while_its_directory_is_elsewhere(begin: Begin, tmp_path: Path) -> None:
     node = NodeWithFiles(tmp_path)
     peer = leading(begin, node)
     peer.save_snapshot(LONG_S)  # the log is idle from now on
     moved = node.path.rename(tmp_path / "moved")
-    assert peer.check_files() == "its data directory was deleted, renamed or replaced"
+    next(moved.glob("*.snap")).rename(tmp_path / "snapshot")  # a new one would need a write
+    assert peer.check_files().startswith("its data directory was deleted, renamed or replaced")
+    assert peer.status()["lost_files"] == peer.check_files()
+    assert (peer.describe()["state"], node.end_reasons) == ("running", [])
     moved.rename(node.path)
-    assert peer.check_files() is None
+    wait_for(lambda: peer.check_files() is None)
 
 
 def test_a_peer_that_cannot_rewrite_its_log_does_not_restart_without_it(begin: Begin, tmp_path: Path) -> None:

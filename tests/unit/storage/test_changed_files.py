@@ -9,18 +9,28 @@ import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count, product
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from raft_actors.core.types import LogIndex
-from raft_actors.errors import LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
+from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
 from raft_actors.storage import wal
-from raft_actors.storage.directory import read_stopped, write_stopped
+from raft_actors.storage.directory import (
+    COUNTS,
+    read_restorable_mark,
+    read_stopped,
+    write_restorable_mark,
+    write_stopped,
+)
 from raft_actors.storage.files import Files, FileStatus
+from raft_actors.storage.inspection import delete_beside, quarantine
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.wal import FileStorage
+from tests.support.as_macos import IS_MACOS
 from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, meta, take_snapshot, vote
 
@@ -111,6 +121,18 @@ def delete(file: Path) -> None:
     file.unlink()
 
 
+def replace_by_other_bytes(file: Path) -> None:
+    other = file.with_name("other")
+    other.write_bytes(bytes(file.stat().st_size))
+    other.replace(file)
+
+
+def loss_of(storage: FileStorage) -> str:
+    loss = storage.check_files()
+    assert loss is not None
+    return loss.why
+
+
 LOSSES = (replace_by_older_copy, rename, replace_by_link, truncate, empty, delete)
 Change = Callable[[Path], None]
 any_change = pytest.mark.parametrize("change", [replace_by_copy, rename_and_copy, *LOSSES])
@@ -140,9 +162,9 @@ class TestTheLastSegment:
         assert found.entries == (command(1, 1), command(1, 2), command(1, 3), command(2, 4))
         assert (found.genesis, found.hard_state) == (GENESIS, vote(2, OTHER))
 
-    @any_loss
+    @pytest.mark.parametrize("change", [*LOSSES, replace_by_other_bytes])
     @pytest.mark.parametrize("name", [FIRST, "IDENTITY"])
-    @pytest.mark.parametrize("call", [FileStorage.measure, FileStorage.close])
+    @pytest.mark.parametrize("call", [FileStorage.check_files, FileStorage.close])
     def test_an_idle_storage_rewrites_it_too(
         self, place: Path, change: Change, name: str, call: Callable[[FileStorage], object]
     ) -> None:
@@ -163,16 +185,6 @@ class TestTheLastSegment:
                 storage.write([append(command(1, index))])
         (warning,) = caplog.messages
         assert f"{FIRST}, so its member has written it again" in warning
-
-    def test_a_rewrite_does_not_obstruct_the_deletion_of_the_directory(
-        self, place: Path, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        with closing(with_entries(open_log(place), 3)) as storage:
-            for file in place.iterdir():
-                file.unlink()
-            monkeypatch.setattr(wal.time, "sleep", lambda _: place.rmdir())
-            with pytest.raises(StorageFailed, match="its directory was removed"):
-                storage.write([append(command(1, 4))])
 
     def test_a_rewrite_that_fails_is_damage_until_a_complete_copy_is_put_back(self, place: Path) -> None:
         """After `StorageFailed` the member would restart, and forget its log."""
@@ -251,6 +263,140 @@ class TestTheLastSegment:
             storage.write([append(command(1, 4))])
 
 
+class WatchedFiles(HookedFiles):
+    """Real files that call `before_call` before each of their calls."""
+
+    def __init__(self) -> None:
+        self.before_call: Callable[[], object] = lambda: None
+
+    def __getattribute__(self, name: str) -> object:
+        if not name.startswith("_") and hasattr(Files, name):
+            self.before_call()
+        return super().__getattribute__(name)
+
+
+def at_call(number: int, action: Callable[[], object]) -> Callable[[], object]:
+    calls = count()
+    return lambda: next(calls) == number and action()
+
+
+class TestTheWholeDirectory:
+    @pytest.fixture
+    def place(self, tmp_path: Path) -> Path:
+        return tmp_path / "root" / "store" / "member"
+
+    @pytest.mark.parametrize("is_idle", [False, True])
+    def test_a_deleted_one_is_made_again_and_locked(
+        self, place: Path, is_idle: bool, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            for index in (4, 5):
+                shutil.rmtree(place.parents[1])
+                if is_idle:
+                    assert storage.check_files() is None
+                storage.write([append(command(1, index))])
+            with pytest.raises(DirectoryLocked, match=f"process {os.getpid()}"):
+                open_log(place)
+            found = after_a_crash(place)
+        assert (found.last.index, found.hard_state) == (5, vote(1, OTHER))
+        assert found.incarnation.directory_id == storage.recovered.incarnation.directory_id
+        assert ["delete_data=True" in each for each in caplog.messages] == [True, True]
+
+    def test_a_slow_deletion_is_not_obstructed(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            for file in place.iterdir():
+                file.unlink()
+            monkeypatch.setattr(wal.time, "sleep", lambda _: place.exists() and place.rmdir())
+            storage.write([append(command(1, 4))])
+            assert after_a_crash(place).last.index == 4
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("deletions", [1, 2], ids=["during a write", "while it is made again"])
+    def test_a_deletion_at_any_call_fails_no_write(self, tmp_path: Path, deletions: int) -> None:
+        for step in count():
+            files, place = WatchedFiles(), tmp_path / str(step) / "member"
+            with closing(with_entries(open_log(place, files, segment_bytes=1), 3)) as storage:
+                if deletions == 2:
+                    shutil.rmtree(place.parent)
+                delete = Mock(side_effect=partial(shutil.rmtree, place.parent, ignore_errors=True))
+                files.before_call = at_call(step, delete)
+                storage.write([append(command(1, 4))])
+                files.before_call = lambda: None
+                if not delete.called:
+                    break
+                assert "log-" in loss_of(storage)
+                take_snapshot(storage, 1, 4)
+                assert storage.check_files() is None
+                assert after_a_crash(place).last.index == 4
+        assert step > 10
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("segment_bytes", [1, 1 << 20])
+    def test_a_crash_while_it_is_made_again_never_leaves_an_empty_member(self, place: Path, segment_bytes: int) -> None:
+        files, images = WatchedFiles(), []
+
+        def keep_image() -> None:
+            if place.parent.exists() and os.listdir(place.parent):
+                images.append(shutil.copytree(place.parent, place.parents[2] / str(len(images))))
+
+        with closing(with_entries(open_log(place, files, segment_bytes), 3)) as storage:
+            shutil.rmtree(place.parent)
+            files.before_call = keep_image
+            storage.write([append(command(1, 4))])
+            files.before_call = lambda: None
+        assert len(images) > 10
+        for image in images:
+            with suppress(LogDamaged), closing(open_log(image / "member")) as storage:
+                assert storage.recovered.last.index >= 3
+
+    @pytest.mark.parametrize(
+        "cure", [partial(quarantine, group=GROUP, member_id=MEMBER, directory_id=None), delete_beside]
+    )
+    def test_a_replacement_or_a_deletion_clears_what_such_a_crash_has_left(self, place: Path, cure: Change) -> None:
+        place.with_name("member.recreating").mkdir(parents=True)
+        with pytest.raises(LogDamaged, match=r"member replace.*delete_data=True"):
+            open_log(place)
+        cure(str(place))
+        open_log(place).close()
+
+    def test_an_idle_member_that_cannot_make_it_again_says_so_and_retries(self, place: Path) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            shutil.rmtree(place)
+            place.with_name("member.recreating").touch()
+            assert "making it again has failed" in loss_of(storage)
+            place.with_name("member.recreating").unlink()
+            assert storage.check_files() is None
+            assert after_a_crash(place).last.index == 3
+
+    @pytest.mark.parametrize("how", ["renamed", "renamed and replaced", "deleted and replaced"])
+    def test_one_that_was_renamed_or_replaced_is_only_reported(self, place: Path, how: str) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            moved = place.rename(place.with_name("moved"))
+            (moved / FIRST).unlink()
+            if "deleted" in how:
+                shutil.rmtree(moved)
+            if "replaced" in how:
+                place.mkdir()
+            before = sorted(place.parent.rglob("*"))
+            assert loss_of(storage).startswith("its data directory was deleted, renamed or replaced")
+            assert (str(moved) in loss_of(storage)) == ("renamed" in how and not IS_MACOS)
+            assert storage.check_files().snapshot_index == 0
+            with pytest.raises(StorageFailed, match="its directory was removed or replaced"):
+                storage.write([append(command(1, 4))])
+            assert sorted(place.parent.rglob("*")) == before
+
+    @pytest.mark.parametrize("change", [*LOSSES, replace_by_other_bytes, lambda file: shutil.rmtree(file.parent)])
+    def test_a_marker_is_written_again_as_its_member_has_left_it(self, place: Path, change: Change) -> None:
+        with closing(with_entries(open_log(place), 3)) as storage:
+            for pending_id in ("first", "second"):
+                with storage.watch.changing(COUNTS):
+                    write_restorable_mark(str(place), pending_id)
+                assert storage.check_files() is None
+            change(place / COUNTS)
+            assert storage.check_files() is None
+            assert read_restorable_mark(str(place)) == "second"
+
+
 class UnstableInodes(HookedFiles):
     def stat(self, directory: int, name: str) -> FileStatus:
         return replace(super().stat(directory, name), identity=(0, 0))
@@ -286,13 +432,14 @@ class TestAFileSystemWhoseStatusIsUnreliable:
             for index in (4, 5):
                 storage.write([append(command(1, index))])
             assert len(caplog.messages) == 1
-            assert storage.missing_files(LogIndex(0)) == []
+            assert storage.check_files() is None
             assert after_a_crash(place).last.index == 5
 
     @pytest.mark.parametrize("files", [UnstableInodes, LaggingSizes])
     def test_a_snapshot_can_be_written(self, place: Path, files: type[Files]) -> None:
         with closing(with_entries(open_log(place, files()), 3)) as storage:
             take_snapshot(storage, 1, 3)
+            assert storage.check_files() is None
         assert after_a_crash(place).snapshot == meta(1, 3)
 
     def test_a_directory_with_another_number_is_still_in_place(self, place: Path) -> None:
@@ -303,22 +450,37 @@ class TestAFileSystemWhoseStatusIsUnreliable:
 
 
 class TestEarlierSegments:
-    @pytest.mark.parametrize("change", [replace_by_older_copy, rename, truncate, empty, delete])
+    @pytest.mark.parametrize("change", [replace_by_older_copy, rename, truncate, empty, delete, replace_by_other_bytes])
     @pytest.mark.parametrize("position", [0, 3, -2])
     def test_a_loss_is_reported_until_a_snapshot_makes_up_for_it(
         self, place: Path, change: Change, position: int
     ) -> None:
         with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
             file = sorted(place.glob("*.seg"))[position]
+            assert storage.check_files() is None
             change(file)
-            assert storage.missing_files(LogIndex(0)) == [file.name]
-            take_snapshot(storage, 1, 5)
-            assert storage.missing_files(LogIndex(5)) == []
+            assert file.name in loss_of(storage)
+            take_snapshot(storage, 1, storage.check_files().snapshot_index, b"state")
+            assert storage.check_files() is None
         for index in (5, 6):
             with closing(open_log(place)) as storage:
                 assert (storage.recovered.last.index, storage.recovered.hard_state) == (index, vote(1, OTHER))
-                assert storage.missing_files(LogIndex(5)) == []
+                assert storage.check_files() is None
                 storage.write([append(command(1, index + 1))])
+
+    def test_a_complete_copy_is_no_loss_and_an_idle_check_reads_nothing(self, place: Path) -> None:
+        with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
+            take_snapshot(storage, 1, 2)
+        files = HookedFiles()
+        with closing(open_log(place, files)) as storage:
+            assert storage.check_files() is None
+            for file in list(place.iterdir()):
+                replace_by_copy(file)
+            storage.write([append(command(1, 6))])
+            assert storage.check_files() is None
+            files.open = files.read = Mock(side_effect=AssertionError("a file was read"))
+            assert storage.check_files() is None
+            del files.open, files.read
 
     def test_a_truncation_that_no_snapshot_covers_is_damage(self, place: Path) -> None:
         with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
@@ -329,6 +491,18 @@ class TestEarlierSegments:
 
 
 class TestSnapshots:
+    @pytest.mark.parametrize("change", [*LOSSES, replace_by_other_bytes])
+    def test_a_loss_is_reported_until_a_newer_snapshot_makes_up_for_it(self, place: Path, change: Change) -> None:
+        with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
+            take_snapshot(storage, 1, 3)
+            storage.compact(LogIndex(3))
+            assert storage.check_files() is None
+            change(*place.glob("*.snap"))
+            assert storage.check_files().snapshot_index == 4
+            take_snapshot(storage, 1, 4)
+            assert storage.check_files() is None
+            assert after_a_crash(place).last.index == 5
+
     @pytest.mark.parametrize("index", [4, 3], ids=["empty", "three chunks"])
     def test_every_other_size_than_the_written_one_is_noticed(self, place: Path, index: int) -> None:
         with closing(with_entries(open_log(place), 4)) as storage:

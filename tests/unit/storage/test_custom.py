@@ -96,6 +96,16 @@ def test_another_storage_is_rejected_and_the_right_one_still_resumes(path, right
         assert storage.recovered.entries == (command(1, 1),)
 
 
+def test_a_wrapped_file_storage_opens_an_empty_folder_and_locks_it(path):
+    Path(path).mkdir(0o700, parents=True)
+    with opened(path, FILES) as storage:
+        Path(path, "LOCK").unlink()
+        with pytest.raises(DirectoryLocked):
+            opened(path, FILES)
+        assert storage.check_files() is None
+        assert Path(path, "LOCK").exists()
+
+
 def test_a_damaged_label_is_written_again_once_it_is_deleted(path):
     fill(path)
     Path(path, "PERSISTER").write_text("{")

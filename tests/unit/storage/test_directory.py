@@ -281,6 +281,33 @@ class TestLock:
         storage.close()
         open_at(tmp_path / "0").close()
 
+    @pytest.mark.parametrize("is_replaced", [False, True])
+    def test_the_directory_stays_locked_without_its_lock_file(self, tmp_path, is_replaced):
+        with closing(open_at(tmp_path / "0")) as storage:
+            storage.write([vote(1), append(command(1, 1))])
+            (tmp_path / "0" / "LOCK").unlink()
+            if is_replaced:
+                (tmp_path / "0" / "LOCK").touch(0o600)
+            with pytest.raises(DirectoryLocked, match="in use by another process"):
+                open_at(tmp_path / "0")
+            storage.write([append(command(1, 2))])
+        with closing(open_at(tmp_path / "0")) as storage:
+            assert storage.recovered.last.index == 2
+
+    def test_the_lock_file_keeps_out_an_earlier_release_and_the_reverse(self, tmp_path):
+        lock = tmp_path / "0" / "LOCK"
+        with closing(open_at(tmp_path / "0")) as storage:
+            for change in (lambda: None, lock.unlink):
+                change()
+                assert storage.check_files() is None
+                with lock.open() as file:
+                    assert f"process {os.getpid()}" in file.read()
+                    assert not Files().lock(file.fileno())
+        with lock.open() as file:
+            assert Files().lock(file.fileno())
+            with pytest.raises(DirectoryLocked):
+                open_at(tmp_path / "0")
+
     @pytest.mark.long
     def test_the_lock_of_a_killed_process_is_released(self, tmp_path):
         program = (

@@ -6,7 +6,6 @@ The files are real.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -178,12 +177,11 @@ class TestQuarantine:
         assert again.recovered.entries == (command(2, 1),)
         again.close()
 
-    @pytest.mark.parametrize("taken_away", [shutil.rmtree, lambda path: path.rename(path.with_name("elsewhere"))])
-    def test_writes_fail_once_the_directory_is_removed(self, place: Path, taken_away: Callable[[Path], object]) -> None:
-        """A sync into a removed directory succeeds, and no start will find what was written."""
+    def test_writes_fail_once_the_directory_is_renamed(self, place: Path) -> None:
+        """A sync into a renamed directory succeeds, and no start will find what was written."""
         storage = open_at(place)
         storage.write([append(command(1, 1))])
-        taken_away(place)
+        place.rename(place.with_name("elsewhere"))
         with pytest.raises(StorageFailed, match="its directory was removed"):
             storage.write([append(command(1, 2))])
         with pytest.raises(StorageFailed):

@@ -1,0 +1,139 @@
+"""Notices that another program has changed a file of an open data directory, and rewrites the small files.
+
+Suppose that a cleaning job deletes the oldest log segment. The member still works, because its state is in memory, but
+its next start would fail. So there is one rule: whatever a start needs is checked about every second
+(`FileStorage.check_files`), and is written again from memory:
+
+    what is lost                                   what makes up for it
+    the last segment                               its bytes, which wal.py keeps
+    IDENTITY, LOCK, a marker file such as STARTS   their bytes, which `FileWatch` keeps
+    an earlier segment, the newest snapshot        a newer snapshot, for which the peer asks its server
+    the whole directory                            a new directory with the first two rows, and then a snapshot
+
+A directory that was renamed, or whose path another directory has taken, is only reported. Its data is still somewhere,
+and the path may belong to a successor.
+"""
+
+from __future__ import annotations
+
+import logging
+import stat
+import threading
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, NamedTuple
+
+from raft_actors.core.types import LogIndex
+from raft_actors.errors import StorageError
+from raft_actors.storage.directory import COPY, COUNTS, IDENTITY, LOCK, SUPERSEDED, DataDirectory
+from raft_actors.storage.files import FileStatus, closed_after
+from raft_actors.storage.records import encode_identity
+from raft_actors.storage.starts import STARTS
+
+LOG: Final = logging.getLogger("raft_actors.storage")
+
+MARKERS: Final = (LOCK, STARTS, COPY, COUNTS, SUPERSEDED)
+"""The small files without which a write is still durable."""
+DIRECTORY_GONE: Final = "its data directory was deleted, renamed or replaced"
+"""Begins a `Loss` that no snapshot makes up for. The member's next write ends its process."""
+
+
+class Loss(NamedTuple):
+    """What a start would lack."""
+
+    why: str
+    snapshot_index: LogIndex = LogIndex(0)
+    """A snapshot of at least this index makes up for the loss. 0: no snapshot does."""
+
+
+class FileWatch:
+    """Remembers the status of each intact file, so that a check reads only the files that something has touched.
+
+    Any thread may call `changing`. All else is for the thread that writes the log.
+    """
+
+    def __init__(self, directory: DataDirectory) -> None:
+        """Raises OSError, and `StorageError` if a marker is not a regular file of ours."""
+        self._directory = directory
+        self._intact: dict[str, FileStatus] = {}
+        self._contents = {IDENTITY: encode_identity(directory.identity)}
+        """The bytes of the small files, by name."""
+        self._markers_mutex = threading.Lock()
+        for name in MARKERS:
+            self._read_marker(name)
+
+    def is_intact(self, name: str, verify: Callable[[], bool]) -> bool:
+        """Whether this is the file that we wrote, or a complete copy. Raises OSError.
+
+        `verify` reads the file to decide. It is called only if the status has changed, which is no loss by itself: some
+        file systems report unstable inode numbers or outdated sizes.
+        """
+        directory = self._directory
+        try:
+            status = directory.files.stat(directory.descriptor, name)
+            if status == self._intact.get(name):
+                return True
+            if not stat.S_ISREG(status.mode) or not verify():
+                return False
+            if name in self._intact:
+                directory.sync(name)
+        except (FileNotFoundError, PermissionError, StorageError):
+            return False
+        self._intact[name] = status
+        return True
+
+    def is_unchanged(self, name: str) -> bool:
+        """`is_intact` for IDENTITY or a marker."""
+        return self.is_intact(name, lambda: self._directory.read(name) == self._contents[name])
+
+    def retain(self, names: Collection[str]) -> None:
+        """Forgets all segments and snapshots but these."""
+        self._intact = {name: each for name, each in self._intact.items() if name in names or name in self._contents}
+
+    @contextmanager
+    def changing(self, name: str) -> Iterator[None]:
+        """Encloses the member's own change of a marker, which a check would otherwise undo. Raises OSError."""
+        with self._markers_mutex:
+            yield
+            self._read_marker(name)
+
+    def _read_marker(self, name: str) -> None:
+        try:
+            self._contents[name] = self._directory.read(name)
+        except FileNotFoundError:
+            self._contents.pop(name, None)
+
+    def lost_markers(self) -> list[str]:
+        """Raises OSError."""
+        with self._markers_mutex:
+            return [name for name in MARKERS if name in self._contents and not self.is_unchanged(name)]
+
+    def rewrite(self, name: str) -> None:
+        """Writes IDENTITY or a marker again. Raises OSError."""
+        directory, files = self._directory, self._directory.files
+        with self._markers_mutex, closed_after(files, directory.replace(name, [self._contents[name]])) as descriptor:
+            if name == LOCK and files.lock(descriptor):
+                files.redirect(directory.lock, to=descriptor)
+
+    def recreate_directory(self, segment_name: str, segment: bytes) -> None:
+        """Makes the deleted directory again, with the small files and the last segment. Raises as `recreate` does."""
+        with self._markers_mutex:
+            self._directory.recreate({**self._contents, segment_name: segment})
+        LOG.warning(
+            "another program has deleted %s, so its member has made the directory again from memory: to delete a "
+            "store, call kv.shutdown(name, delete_data=True)",
+            self._directory.path,
+        )
+
+
+def describe_move(directory: DataDirectory) -> str:
+    """Describes a directory that is no longer at its path, and says what to do."""
+    files, path = directory.files, directory.path
+    with suppress(OSError):
+        found = files.path_of(directory.descriptor)
+        if files.lstat(found).identity == files.fstat(directory.descriptor).identity:
+            return f"{DIRECTORY_GONE}: the data is now in {found}, so move it back to {path} before the next write"
+    return (
+        f"{DIRECTORY_GONE}: {path} no longer holds its data, so put the directory back, or save a backup "
+        "(`raft-kv snapshot save`) before the next write"
+    )
