@@ -408,6 +408,7 @@ class FileStorage:
         # The header holds an offset that depends on its own size, so it is encoded twice.
         size = len(encode_segment_header(header)[0])
         data, chain = encode_segment_header(replace(header, opening_end=size + opening_bytes))
+        descriptor = None
         try:
             with self._directory.naming:
                 descriptor = self._directory.create(segment_name(number))
@@ -416,9 +417,9 @@ class FileStorage:
                 self._directory.write(descriptor, data, 0)
                 self._files.sync(descriptor)
                 self._files.sync(self._directory.descriptor)
-        except FileNotFoundError:
-            raise
         except OSError as rejection:
+            if descriptor is None and isinstance(rejection, FileNotFoundError):
+                raise
             self._end = Position(number, 0, 0)
             self._fail(rejection)
         self._end, self._written = Position(number, size, chain), [data]

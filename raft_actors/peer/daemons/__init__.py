@@ -6,7 +6,7 @@
     "apply command"      sends committed entries to the server
     "verify authority"   ends the reads that no majority has confirmed in time
     "snapshot"           writes the snapshot files
-    "disk"               writes the log
+    "disk"               writes the log, and checks the files (file_check.py)
     "engine"             steps the Raft core with what the others report, and fills their queues (queues.py)
 
 The first six are named after those of Ruaft, the Rust library that this project re-creates. A group with an archive has

@@ -81,11 +81,12 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
 ) -> None:
     store = kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG)
     save_twice(group_name, 0)
-    delete_files(data_dir, "*/0/*.snap")
     obstacles = [Path(data_dir, group_name, "0", f"snap-{index:020d}-00000001.snap.new") for index in range(200)]
     for obstacle in obstacles:
         obstacle.mkdir()
-    with pytest.raises(StorageError, match=r"was not shut down.*file is gone.*no snapshot was taken"):
+    delete_files(data_dir, "*/0/*.snap")
+    eventually(lambda: "its snapshot of index" in str(errors_of(group_name)))
+    with pytest.raises(StorageError, match=r"was not shut down.*its snapshot of index.*no snapshot was taken"):
         kv.shutdown(group_name)
     assert store.get("a") == 1
     for obstacle in obstacles:
@@ -173,7 +174,7 @@ def errors_of(group: str) -> list[str]:
 def test_a_store_makes_up_for_lost_files_without_a_shutdown(
     group_name: str, data_dir: str, members: int, lost: str
 ) -> None:
-    config = kv.Config(raft=replace(FAST, segment_bytes=4096))
+    config = kv.Config(raft=replace(FAST, segment_bytes_max=4096))
     store = kv.start(group_name, members=members, data_dir=data_dir, config=config)
     for number in range(40):
         store.put(f"key/{number}", bytes(300))
