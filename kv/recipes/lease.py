@@ -69,6 +69,7 @@ from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
 from raft_actors.kv.recipes.renewal import Renewer, interval_s
 
 T = TypeVar("T")
+H = TypeVar("H", bound="HeldLease")
 
 UNREACHABLE: Final = (OperationError, UnsupportedEnvironment)
 """Errors that prevent a release for now. `release` suppresses them, so that they do not mask the exception of a `with`
@@ -166,6 +167,8 @@ class AsyncLease(BaseLease):
 
     def __init__(self, held: HeldLease, timeout_s: float | UseDefault | None = USE_DEFAULT) -> None:
         super().__init__(held)
+        if not held.id:
+            held.asking_task = current_task()
         self._timeout_s = timeout_s
         self._body: asyncio.Task[Any] | None = None
         """The task that runs the `async with` block; None outside the block."""
@@ -290,6 +293,10 @@ class HeldLease:
         self.granting: Future[Any] | None = None
         """The operation that `request` has started."""
         self.is_in_block = False
+        self.is_given_up = False
+        """Whether the holder has ended it. Unlike `is_released`, this is also true if it was lost before that."""
+        self.asking_task: asyncio.Task[Any] | None = None
+        """Until `hand_over`: the task that has asked for the lease. Another task may be acquiring it."""
         self._holder: tuple[ReferenceType[threading.Thread], ReferenceType[asyncio.Task[Any]] | None] | None = None
         """The thread and the task that acquired the lease, or None if it has not been handed to a user."""
         self._last_client: GroupClient | None = None
@@ -427,7 +434,7 @@ class HeldLease:
 
     def hand_over(self) -> None:
         """Records that the current thread or task works under the lease from now on. Raises `ClientClosed`."""
-        task = _current_task()
+        task, self.asking_task = self.asking_task or current_task(), None
         self._holder = ref(threading.current_thread()), None if task is None else ref(task)
         # Checked after `_holder` is set: a closing client either sees the holder, or has already set `is_ending`.
         if self.leases.is_ending:
@@ -453,7 +460,7 @@ class HeldLease:
         if thread is not threading.current_thread():
             return thread is not None and _is_running(thread)
         # The thread that closes the client has acquired the lease itself. Only another of its tasks may be working.
-        return task is not None and not task.done() and task is not _current_task()
+        return task is not None and not task.done() and task is not current_task()
 
     def leave_to_holder(self) -> None:
         """Exempts the lease from what a closing client releases."""
@@ -490,6 +497,7 @@ class HeldLease:
 
         Callers do this before they send the release, because the store may then admit another holder at once.
         """
+        self.is_given_up = True
         if was_alive := self.alive:
             self.mark_released()
         self.mark_ended()
@@ -585,7 +593,22 @@ def _is_running(thread: threading.Thread) -> bool:
     return thread.is_alive() or (thread is not threading.main_thread() and thread in threading.enumerate())
 
 
-def _current_task() -> asyncio.Task[Any] | None:
+def for_calling_task(make: Callable[[H], T]) -> Callable[[H], T]:
+    """Returns a version of `make` that hands its lease to the task that is calling now.
+
+    `asyncio.gather`, `shield`, and `wait_for` before Python 3.12 acquire in another task, which ends at once. A closing
+    client would conclude that no work runs under the lease.
+    """
+    task = current_task()
+
+    def hand_over(held: H) -> T:
+        held.asking_task = task
+        return make(held)
+
+    return hand_over
+
+
+def current_task() -> asyncio.Task[Any] | None:
     try:
         return asyncio.current_task()
     except RuntimeError:  # no event loop runs in this thread

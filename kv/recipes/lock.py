@@ -6,7 +6,7 @@ Each caller that holds or waits (a contender) has a lease. A permit is the lease
 admitted, and releasing the permit ends that lease.
 
 `lock.release()` and the end of a `with lock:` block name no permit, and many threads or tasks may share one lock
-object. So the object remembers which caller has which permit (`_PermitsByCaller`, at the end of the file).
+object. So the object remembers which caller has which permit (permit_callers.py).
 
 Every way to acquire ends in `_attempt`, which returns None if it gets no permit in time. `_acquire` (wait_queue.py)
 calls `_attempt`, and raises `Timeout` instead. Both take a function `hand_over`, which turns the granted lease into the
@@ -18,13 +18,9 @@ safe only if each write passes the permit as `fence=`.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Literal, NoReturn, TypeVar, overload
-from weakref import ReferenceType, ref
 
 from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
@@ -34,7 +30,8 @@ from raft_actors.kv.protocol.leases import ContenderRole
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import Store
-from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease
+from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease, for_calling_task
+from raft_actors.kv.recipes.permit_callers import Caller, PermitsByCaller
 from raft_actors.kv.recipes.shared_tries import try_together
 from raft_actors.kv.recipes.wait_queue import WaitQueue, one_timeout
 
@@ -83,9 +80,9 @@ class _Permits(WaitQueue):
 
     def __init__(self, store: Store, name: str, ttl_s: float, timeout_s: float | None, **settings: Any) -> None:
         super().__init__(store, name, ttl_s, timeout_s, **settings)
-        self._entered = _PermitsByCaller()
+        self._entered = PermitsByCaller(self._name, is_for_blocks=True)
         """The permits of `with` blocks."""
-        self._acquired = _PermitsByCaller()
+        self._acquired = PermitsByCaller(self._name)
         """The permits that `acquire` has returned."""
 
     async def _attempt(self, seconds: float, hand_over: Callable[[HeldLease, WaitPosition], T]) -> T | None:
@@ -99,7 +96,7 @@ class _Permits(WaitQueue):
 
     async def _acquire_as(
         self,
-        caller: object,
+        caller: Caller,
         kind: Callable[[HeldLease], P],
         waits: bool,
         timeout: float | UseDefault | None,
@@ -133,12 +130,15 @@ class _Permits(WaitQueue):
         except GrantsPaused:
             return False
 
-    def _remember(self, caller: object, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
+    def _remember(self, caller: Caller, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
         """Wraps the granted lease in a permit of the class `kind`, and records it for the caller's `release()`."""
-        self._acquired.prune(caller, position.permits)
-        return self._acquired.add(caller, kind(lease))
+        self._acquired.prune()
+        return self._acquired.add(caller, kind(lease), self._holders_max(position))
 
-    def _take_back(self, caller: object) -> Any:
+    def _holders_max(self, position: WaitPosition) -> int:
+        return 1 if self._role is ContenderRole.LOCK else position.permits
+
+    def _take_back(self, caller: Caller) -> Any:
         """Returns the permit that the caller's `release()` means, and forgets it."""
         try:
             return self._acquired.take(caller)
@@ -189,7 +189,7 @@ class _BlockingPermits(_Permits):
             InvalidArgument: This semaphore's `permits` differs from the stored number.
             Cancelled: `cancel` was called.
         """
-        return self._calls.run(self._acquire_as(threading.current_thread(), Permit, blocking, timeout, timeout_s))
+        return self._calls.run(self._acquire_as(Caller(), Permit, blocking, timeout, timeout_s))
 
     def try_acquire(self) -> Permit | None:
         """Acquires a permit without waiting, if one is free and no other caller waits. Otherwise it changes nothing.
@@ -200,7 +200,7 @@ class _BlockingPermits(_Permits):
         Raises:
             Timeout: The store did not answer within the client's timeout, or was restored less than 15 s ago.
         """
-        return self._calls.run(self._attempt(0, partial(self._remember, threading.current_thread(), Permit)))
+        return self._calls.run(self._attempt(0, partial(self._remember, Caller(), Permit)))
 
     @blocking
     @checked()
@@ -213,19 +213,26 @@ class _BlockingPermits(_Permits):
         return not (await self._waiter.call(self._state_request(), timeout_s)).is_free
 
     def release(self) -> None:
-        """Releases the permit that `acquire` last returned in this thread, or raises `InvalidArgument`."""
-        self._take_back(threading.current_thread()).release()
+        """Releases the permit that `acquire` last returned to this caller.
+
+        A caller that has none, such as a later job of a thread pool, releases another caller's permit. If a permit
+        was lost and has not been released, the call means that one, and ends no permit that is still held.
+
+        Raises:
+            InvalidArgument: No `acquire` of this object is left to release.
+        """
+        self._take_back(Caller()).release()
 
     def __enter__(self) -> Permit:
-        thread = threading.current_thread()
+        caller = Caller()
 
-        def enter(lease: HeldLease, _: WaitPosition) -> Permit:
-            return self._entered.add(thread, Permit(lease).__enter__())
+        def enter(lease: HeldLease, position: WaitPosition) -> Permit:
+            return self._entered.add(caller, Permit(lease).__enter__(), self._holders_max(position))
 
         return self._calls.run(self._acquire(USE_DEFAULT, enter))
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        permit = self._entered.take(threading.current_thread())
+        permit = self._entered.take(Caller())
         permit.__exit__(kind, failure, traceback)
 
     async def __aenter__(self) -> NoReturn:
@@ -303,28 +310,32 @@ class Semaphore(_BlockingPermits):
 
 
 class _AsyncPermits(_Permits):
-    """Base class of `AsyncLock` and `AsyncSemaphore`."""
+    """Base class of `AsyncLock` and `AsyncSemaphore`.
+
+    `acquire`, `try_acquire` and `release` are plain functions that return a coroutine, so that they see their caller.
+    `asyncio.gather`, `shield`, and `wait_for` before Python 3.12 run that coroutine in another task.
+    """
 
     _waiter_class = LoopWaiter
 
     @overload
-    async def acquire(
+    def acquire(
         self, blocking: Literal[True] = True, *, timeout_s: float | UseDefault | None = USE_DEFAULT
-    ) -> AsyncPermit: ...
+    ) -> Coroutine[Any, Any, AsyncPermit]: ...
 
     @overload
-    async def acquire(
+    def acquire(
         self, blocking: bool = True, timeout: float | UseDefault | None = USE_DEFAULT
-    ) -> AsyncPermit | Literal[False]: ...
+    ) -> Coroutine[Any, Any, AsyncPermit | Literal[False]]: ...
 
     @checked(timeout=_check_timeout, timeout_s=WAIT)
-    async def acquire(
+    def acquire(
         self,
         blocking: bool = True,
         timeout: float | UseDefault | None = USE_DEFAULT,
         *,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> AsyncPermit | Literal[False]:
+    ) -> Coroutine[Any, Any, AsyncPermit | Literal[False]]:
         """Like `Semaphore.acquire`. If the call is cancelled, it leaves the wait queue.
 
         Args:
@@ -332,24 +343,27 @@ class _AsyncPermits(_Permits):
             timeout: Seconds to wait, after which the call returns False. None or -1: no limit.
             timeout_s: Seconds to wait, after which the call raises `Timeout`; by default this object's. None: no limit.
         """
-        return await self._acquire_as(asyncio.current_task(), AsyncPermit, blocking, timeout, timeout_s)
+        return self._acquire_as(Caller(), for_calling_task(AsyncPermit), blocking, timeout, timeout_s)
 
-    async def try_acquire(self) -> AsyncPermit | None:
+    def try_acquire(self) -> Coroutine[Any, Any, AsyncPermit | None]:
         """Like `Semaphore.try_acquire`."""
-        return await self._attempt(0, partial(self._remember, asyncio.current_task(), AsyncPermit))
+        return self._attempt(0, partial(self._remember, Caller(), for_calling_task(AsyncPermit)))
 
     locked = awaited(_BlockingPermits.locked)
 
-    async def release(self) -> None:
-        """Like `Semaphore.release`, for the permit that this asyncio task acquired."""
-        await self._take_back(asyncio.current_task()).release()
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Like `Semaphore.release`. The caller is the task that makes the call, whichever task awaits the result."""
+        return self._release_as(Caller())
+
+    async def _release_as(self, caller: Caller) -> None:
+        await self._take_back(caller).release()
 
     async def __aenter__(self) -> AsyncPermit:
-        permit = await self._acquire(USE_DEFAULT, lambda lease, _: AsyncPermit(lease))
-        return self._entered.add(asyncio.current_task(), await permit.__aenter__())
+        permit, position = await self._acquire(USE_DEFAULT, lambda lease, position: (AsyncPermit(lease), position))
+        return self._entered.add(Caller(), await permit.__aenter__(), self._holders_max(position))
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        permit = self._entered.take(asyncio.current_task())
+        permit = self._entered.take(Caller())
         await permit.__aexit__(kind, failure, traceback)
 
 
@@ -374,62 +388,3 @@ class AsyncSemaphore(_AsyncPermits):
     configure = awaited(Semaphore.configure)
     settings = awaited(Semaphore.settings)
     delete = awaited(Semaphore.delete)
-
-
-# -- which permit a release means -------------------------------------------------------------------------------------
-
-
-class _PermitsByCaller:
-    """The permits that threads or tasks acquired through one object and have not yet released through it."""
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        self._permits: list[tuple[ReferenceType[Any], BaseLease]] = []
-        """Pairs of a weak reference to the caller (a thread or a task) and its permit, oldest first."""
-
-    def add(self, caller: object, permit: P) -> P:
-        self._permits.append((ref(caller), permit))
-        return permit
-
-    def take(self, caller: object) -> Any:
-        """Removes and returns the caller's newest permit.
-
-        A caller that has none (for example at the end of a generator or an `ExitStack`) gets another caller's permit,
-        so that the count stays correct. Permits of finished threads and tasks are chosen first: before Python 3.12,
-        `asyncio.wait_for(lock.acquire(), 1)` acquires in a separate task.
-        """
-        with self._lock:
-            callers = [entered() for entered, _ in self._permits]
-            own = [at for at, each in enumerate(callers) if each is caller]
-            # The caller's own permits; or else those of finished callers; or else the newest permit of all.
-            chosen = own or [at for at, each in enumerate(callers) if _has_finished(each)] or [-1]
-            return self._permits.pop(chosen[-1])[1]
-
-    def prune(self, caller: object, count: int) -> None:
-        """Drops the ended permits that no `release()` is expected to ask for, so that the list does not grow forever:
-
-        - those that were released through the permit itself;
-        - those that were lost (they expired, for example) by a caller that no longer exists;
-        - those that `caller` has lost, except for the newest `count`, which is how many a caller can hold at once.
-
-        Any other lost permit stays. Its caller may still call `release()`, and would otherwise `take` another caller's
-        permit. Entries are removed one by one, because a rebuilt list would miss what another thread or a signal
-        handler adds meanwhile.
-        """
-        # `should_renew` is used because reading `alive` would end a permit that is overdue by the local clock.
-        ended = [(caller_ref, permit) for caller_ref, permit in self._permits if not permit._held.should_renew()]
-        lost_by_caller = [
-            (caller_ref, permit)
-            for caller_ref, permit in ended
-            if caller_ref() is caller and not permit._held.is_released
-        ]
-        for entry in ended:
-            caller_ref, permit = entry
-            if permit._held.is_released or caller_ref() is None or entry in lost_by_caller[:-count]:
-                with contextlib.suppress(ValueError):  # another thread removed it first
-                    self._permits.remove(entry)
-
-
-def _has_finished(caller: Any) -> bool:
-    """Whether this thread or task has ended. None stands for one that was garbage-collected."""
-    return caller is None or (caller.done() if isinstance(caller, asyncio.Task) else not caller.is_alive())

@@ -9,7 +9,7 @@ another consumer may have the item.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
 from raft_actors.checks import TIME_LIMIT, WAIT, checked
@@ -29,6 +29,7 @@ from raft_actors.kv.protocol.queues import (
 )
 from raft_actors.kv.protocol.requests import DELAY, LEASE_TTL, LEASE_TTL_S, LeaseToken, Requests
 from raft_actors.kv.recipes.claim import AsyncBatchClaim, AsyncClaim, BatchClaim, Claim
+from raft_actors.kv.recipes.lease import for_calling_task
 from raft_actors.kv.recipes.queue_calls import WORK_LIMIT, QueueCalls
 
 
@@ -446,19 +447,19 @@ class AsyncQueue(QueueCalls):
     _waiter_class = LoopWaiter
 
     @checked(ttl_s=LEASE_TTL, max_s=WORK_LIMIT, timeout_s=WAIT)
-    async def claim(
+    def claim(
         self,
         *,
         ack: LeaseToken | None = None,
         ttl_s: float = LEASE_TTL_S,
         max_s: float | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> AsyncClaim | None:
+    ) -> Coroutine[Any, Any, AsyncClaim | None]:
         """Like `Queue.claim`."""
-        return await self._claim_as(AsyncClaim, 1, ack, ttl_s, max_s, timeout_s)
+        return self._claim_as(for_calling_task(AsyncClaim), 1, ack, ttl_s, max_s, timeout_s)
 
     @checked(ttl_s=LEASE_TTL, max_s=WORK_LIMIT, timeout_s=WAIT)
-    async def claim_many(
+    def claim_many(
         self,
         count: int,
         *,
@@ -466,9 +467,9 @@ class AsyncQueue(QueueCalls):
         ttl_s: float = LEASE_TTL_S,
         max_s: float | None = None,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
-    ) -> AsyncBatchClaim | None:
+    ) -> Coroutine[Any, Any, AsyncBatchClaim | None]:
         """Like `Queue.claim_many`."""
-        return await self._claim_as(AsyncBatchClaim, count, ack, ttl_s, max_s, timeout_s)
+        return self._claim_as(for_calling_task(AsyncBatchClaim), count, ack, ttl_s, max_s, timeout_s)
 
     @property
     def maxsize(self) -> Awaitable[int]:

@@ -14,7 +14,6 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -25,8 +24,7 @@ from raft_actors.analysis.checker.by_version import judge_by_version
 from raft_actors.analysis.checker.history import calls_of
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.recipes import lock as locks
-from raft_actors.kv.recipes import renewal
+from raft_actors.kv.recipes import permit_callers, renewal
 from tests.support import error_cases
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.rows import Rows
@@ -335,7 +333,10 @@ class TestALock:
             second.submit(lock.release).result(LONG_S)
         assert contender_count(store) == 0
 
-    def test_lost_permits_that_are_never_released_are_forgotten(self, store: kv.Client) -> None:
+    def test_lost_permits_that_are_never_released_are_forgotten(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(permit_callers, "LOST_MAX", 3)
         semaphore = store.semaphore("x", permits=2)
 
         def lose() -> None:
@@ -351,41 +352,37 @@ class TestALock:
             del thread
         semaphore.acquire().release()
         held = [semaphore.acquire(), semaphore.acquire()]
-        assert len(semaphore._acquired._permits) == 2 + 2
+        assert len(semaphore._acquired._entries) == (3 + 2) + 2
         for _ in held:
             semaphore.release()
         assert not any(permit.alive for permit in held)
 
-    def test_a_permit_that_another_thread_gets_meanwhile_is_not_forgotten(self) -> None:
-        """Otherwise that thread would release another caller's permit."""
-        given = locks._PermitsByCaller()
-        threads = [threading.Thread(), threading.Thread()]
-        held = [
-            SimpleNamespace(_held=SimpleNamespace(is_released=False, should_renew=lambda: True), name=name)
-            for name in "ab"
-        ]
+    def test_a_permit_that_is_acquired_during_pruning_is_not_forgotten(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Otherwise a signal handler that has acquired it would release another caller's permit."""
+        semaphore = store.semaphore("x", permits=2)
+        released, arrived = semaphore.acquire(), list[kv.types.Permit]()
+        released.release()
 
-        class GivenBack:
-            def should_renew(self) -> bool:
-                return False
+        def acquire_meanwhile() -> bool:
+            monkeypatch.undo()
+            arrived.append(semaphore.acquire())
+            return False
 
-            @property
-            def is_released(self) -> bool:
-                if not hasattr(self, "was_read"):
-                    self.was_read = True
-                    given.add(threads[1], held[1])
-                    given.prune(threads[1], 2)
-                return True
-
-        given.add(threads[0], SimpleNamespace(_held=GivenBack()))
-        given.add(threads[0], held[0])
-        given.prune(threads[0], 2)
-        assert [given.take(thread) for thread in reversed(threads)] == [held[1], held[0]]
-        assert not given._permits
+        with monkeypatch.context() as monkeypatch:
+            monkeypatch.setattr(released._held, "should_renew", acquire_meanwhile)
+            semaphore.acquire()
+        assert arrived[0].alive
+        semaphore.release()
+        semaphore.release()
+        assert contender_count(store) == 0
 
     def test_release_prefers_the_permit_of_a_finished_task(self, store: kv.Client) -> None:
-        """Before Python 3.12, `asyncio.wait_for(semaphore.acquire(), 1)` acquires in a task of its own."""
         semaphore = store.aio.semaphore("x", permits=2)
+
+        async def acquire_and_end() -> kv.types.AsyncPermit:
+            return await semaphore.acquire()
 
         async def acquire_and_stay(entered: asyncio.Event, left: asyncio.Event) -> bool:
             permit = await semaphore.acquire()
@@ -397,7 +394,7 @@ class TestALock:
 
         async def run() -> bool:
             entered, left = asyncio.Event(), asyncio.Event()
-            acquired = await asyncio.create_task(semaphore.acquire())
+            acquired = await asyncio.create_task(acquire_and_end())
             staying = asyncio.create_task(acquire_and_stay(entered, left))
             await entered.wait()
             await semaphore.release()

@@ -406,7 +406,7 @@ class TestMethodsOfRaysQueue:
         for name, call in vars(kv.types.Queue).items():
             if not name.startswith("_") and name not in ("maxsize", "put_async", "get_async"):
                 twin = getattr(kv.types.AsyncQueue, name)
-                assert inspect.iscoroutinefunction(twin)
+                assert inspect.iscoroutinefunction(twin) or twin.__annotations__["return"].startswith("Coroutine[")
                 assert list(inspect.signature(twin).parameters) == list(inspect.signature(call).parameters)
 
         async def main() -> None:

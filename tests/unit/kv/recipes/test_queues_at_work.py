@@ -60,7 +60,7 @@ class OnLoop:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.real, name)
-        if inspect.iscoroutinefunction(found):
+        if inspect.iscoroutinefunction(found) or name in ("claim", "claim_many"):
             return lambda *arguments, **options: self.run(found(*arguments, **options))
         return self.run(found) if inspect.iscoroutine(found) else found
 

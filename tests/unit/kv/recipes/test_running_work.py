@@ -113,12 +113,13 @@ def test_a_living_thread_keeps_its_lease(store: kv.Client, other: kv.Client, acq
     until(lambda: contender_count(other) == 0)
 
 
-@pytest.mark.parametrize("is_in_block", [False, True])
-def test_a_living_task_keeps_its_lease(store: kv.Client, other: kv.Client, acquire: Any, is_in_block: bool) -> None:
+@pytest.mark.parametrize("how", ["plainly", "for a block", "through another task"])
+def test_a_living_task_keeps_its_lease(store: kv.Client, other: kv.Client, acquire: Any, how: str) -> None:
     async def work(began: asyncio.Event, closed: asyncio.Event) -> None:
-        held = await acquire(store.aio)
+        acquiring = acquire(store.aio)
+        held = await (asyncio.shield(acquiring) if how == "through another task" else acquiring)
         began.set()
-        if is_in_block:
+        if how == "for a block":
             with pytest.raises(kv.LeaseEnded):
                 async with held:
                     await asyncio.Event().wait()
