@@ -64,10 +64,9 @@ class NamedHandle(Handle):
         return {name: checked_setting(self._kind, name, value) for name, value in given.items() if value is not None}
 
     def _answer_s(self, until_s: float) -> float:
-        """Returns the seconds that the store has for one answer: the rest of the wait, or the client's timeout if that
-        is longer. An `until_s` of 0 stands for a call that does not wait."""
-        least_s = self._calls.grace_s if until_s else self._calls.timeout_s
-        return capped_s(max(least_s, self._calls.left_s(until_s)))
+        """Returns the seconds that the store has for one answer: the rest of the wait, but at least `Calls.grace_s`.
+        An `until_s` of 0 stands for a call that does not wait."""
+        return capped_s(max(self._calls.grace_s, self._calls.left_s(until_s)))
 
     def _declared(self) -> Declared:
         """Returns the settings to send with a command, and whether the store must still compare them."""

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 from raft_actors.checks import number, plain
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.sender import capped_s
-from raft_actors.client.timeouts import UseDefault
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.clock import ClientRuntime
 from raft_actors.errors import OperationError, Outcome, Timeout
 from raft_actors.kv.calls import POLL_S, Calls, Late, note_release
@@ -347,13 +347,15 @@ class QueueCalls(NamedHandle):
 
     # -- reading and purging ------------------------------------------------------------------------------------------
 
-    async def _compare_settings(self, until_s: float = NO_WAIT) -> None:
+    async def _compare_settings(self, until_s: float) -> None:
         """Has the store check the handle's settings, unless it has already done so, by enqueuing zero items."""
         if self._settings and not self._is_compared:
             await self._waiter.call(self._requests.enqueue(self._enqueue(())), self._answer_s(until_s))
             self._note_settings_ok()
 
-    async def _state(self, items_max: int = 0, until_s: float = NO_WAIT) -> QueueState:
+    async def _state(self, items_max: int = 0, until_s: float | None = None) -> QueueState:
+        """Without a deadline this is a plain read, which has the client's timeout even if that is None."""
+        until_s = self._calls.until_s(USE_DEFAULT) if until_s is None else until_s
         await self._compare_settings(until_s)
         return await self._waiter.call(self._requests.queue(self._name, items_max), self._answer_s(until_s))
 
@@ -391,7 +393,7 @@ class QueueCalls(NamedHandle):
 
     async def _dead_letters(self, start_after: int, limit: int) -> list[Item]:
         start_after, limit = _number("start_after", start_after, least=0), _count("limit", limit, least=1)
-        await self._compare_settings()
+        await self._compare_settings(self._calls.until_s(USE_DEFAULT))
         items, generation = list[Item](), SameGeneration()
         while len(items) < limit:
             request = self._requests.dead_letters(self._name, start_after, min(limit - len(items), ITEMS_SHOWN_MAX))
