@@ -12,7 +12,8 @@ after that rejection, wait at their mailboxes. When A has its tokens, A wakes B,
 for both.
 
 B does not ask the store, so it works out by itself whether it can be served in time. A's rejection says when A's tokens
-are there, and B's come at the limiter's rate after that. The rate may have changed, so B reads it before it gives up.
+are there, and B's come at the limiter's rate after that. Both may be outdated, for example because the limiter was
+deleted, which fills it. So before B gives up, it reads the rate, and wakes A to ask again.
 
 If A is cancelled while its repeated command is in flight, that command may still take tokens. So that they are not
 wasted, B inherits the command, provided that B wants the same number of tokens.
@@ -56,7 +57,7 @@ class _Taker:
     until_s: float
     """The deadline, or 0 for a call that does not wait."""
     mailbox: Mailbox[None]
-    """Wakes the taker when it may ask."""
+    """Wakes the taker: it may ask, or should ask again, or the level that it has waited for is there."""
     number: int = -1
     """Its position in the order of arrival, once it has joined."""
     may_ask: bool = False
@@ -65,6 +66,9 @@ class _Taker:
     """Whether the taker has been rejected, or has waited for an earlier taker."""
     asking: Future[int] | None = None
     """The command in flight of a taker that has waited: its own, or one inherited from a cancelled taker."""
+
+    asked_s: float = -math.inf
+    """When the taker last sent a command of its own."""
 
     @property
     def block(self) -> int:
@@ -113,6 +117,11 @@ class _Backlog:
     def record_rejection(self, count: int, due_s: float, round_trip_s: float) -> None:
         self._due_count, self._due_s, self._round_trip_s = count, due_s, round_trip_s
 
+    def record_tokens_left(self, count: int, now_s: float) -> None:
+        """Corrects a level that is too low. Otherwise the last rejection is more exact, because it counts fractions."""
+        if self._due_count + (now_s - self._due_s) * self.settings["per_s"] < count:
+            self._due_count, self._due_s = count, now_s
+
     def least_wait_s(self, taker: _Taker, now_s: float) -> float:
         """Returns the seconds that this waiter has to wait at least, unless a waiter ahead of it is cancelled."""
         own_block = taker.block
@@ -144,6 +153,8 @@ class _Takers:
         self._numbers = itertools.count()
         self._is_scarce = False
         """Whether a taker has been rejected since the queue was last empty."""
+        self.level_requests: OrderedDict[_Taker, float] = OrderedDict()
+        """The takers that wait for the current level, each with the time of its request. Oldest first."""
 
     def join(self, taker: _Taker) -> None:
         """Appends the taker. It may ask at once if it is alone, or if no taker has been rejected."""
@@ -159,12 +170,34 @@ class _Takers:
             self.backlog.record_rejection(taker.count, due_s, round_trip_s)
             self.backlog.add(taker)
             taker.may_ask = taker is next(iter(self._takers))
+            self._report_level(taker)
+
+    def record_success(self, taker: _Taker, tokens_left: int, now_s: float) -> None:
+        """Removes a taker that has got its tokens."""
+        with self.lock:
+            self.leave(taker, tokens_left)
+            self.backlog.record_tokens_left(tokens_left, now_s)
+            self._report_level(taker)
+
+    def request_level(self, taker: _Taker, now_s: float) -> None:
+        """Has the first taker ask again. `taker` stays in `level_requests` until the store has answered."""
+        with self.lock:
+            if not self.level_requests:
+                _wake(next(iter(self._takers)))
+            self.level_requests[taker] = now_s
+            self.level_requests.move_to_end(taker)
+
+    def _report_level(self, answered: _Taker) -> None:
+        """Wakes the takers that requested the level before the answered command was sent."""
+        while self.level_requests and next(iter(self.level_requests.values())) <= answered.asked_s:
+            _wake(self.level_requests.popitem(last=False)[0])
 
     def is_late(self, taker: _Taker, now_s: float) -> bool:
         """Returns whether the taker's deadline comes before its tokens. If so, its tokens delay no other waiter."""
         with self.lock:
             self.backlog.add(taker)
-            if taker.may_ask or now_s + max(0.0, self.backlog.least_wait_s(taker, now_s)) < taker.until_s:
+            wait_s = max(0.0, self.backlog.least_wait_s(taker, now_s))
+            if taker.may_ask or (now_s + wait_s < taker.until_s if taker.until_s else wait_s == 0):
                 return False
             self.backlog.remove(taker)
             return True
@@ -178,6 +211,7 @@ class _Takers:
             self.backlog.remove(taker, is_served=tokens_left is not None)
             tokens_left = tokens_left or 0
             self._takers.pop(taker, None)
+            self.level_requests.pop(taker, None)
             if not self._takers:
                 self._is_scarce = False
             for position, successor in enumerate(self._takers):
@@ -190,9 +224,18 @@ class _Takers:
                 # has waited longest, so it is the likeliest to be cancelled.
                 if successor.count == taker.count:
                     successor.asking, taker.asking = taker.asking, None
-                with contextlib.suppress(RuntimeError):  # its event loop is closed: the next one may ask
-                    successor.mailbox.put(None)
-                    successor.may_ask = True
+                successor.may_ask = True  # before it wakes
+                if not _wake(successor):
+                    successor.may_ask = False  # the next one may ask
+
+
+def _wake(taker: _Taker) -> bool:
+    """Returns False if the taker's event loop is closed."""
+    try:
+        taker.mailbox.put(None)
+    except RuntimeError:
+        return False
+    return True
 
 
 _takers: Final[WeakValueDictionary[tuple[StoreKey, str], _Takers]] = WeakValueDictionary()
@@ -213,7 +256,7 @@ class _RateLimiter(NamedHandle):
         takers = _takers.setdefault((self._calls.store_key, self._name), _Takers(self._known_settings()))
         try:
             takers.join(taker)
-            takers.leave(taker, tokens_left=await self._contend(taker, takers))
+            takers.record_success(taker, await self._contend(taker, takers), self._calls.now_s())
         except BaseException:  # not `finally`: Ctrl-C may come within `leave`
             takers.leave(taker)
             raise
@@ -236,29 +279,48 @@ class _RateLimiter(NamedHandle):
                     await self._read_settings(taker, takers)
                     raise self._rejection(taker, takers, wait_s) from None
             taker.has_waited = True
-            if taker.may_ask:
-                await self._waiter.sleep(min(wait_s, ASK_AGAIN_S))
+            while not taker.mailbox.is_empty():  # these wake-ups are from before the answer
+                await taker.mailbox.get(POLL_S)
+            if taker.may_ask and not takers.level_requests:
+                await self._pause(taker, min(wait_s, ASK_AGAIN_S))
+
+    async def _pause(self, taker: _Taker, seconds: float) -> None:
+        """Returns after this time, or as soon as the taker is woken."""
+        with contextlib.suppress(Late):
+            await taker.mailbox.get(seconds)
 
     async def _wait_until_may_ask(self, taker: _Taker, takers: _Takers) -> None:
         """Raises `RateExceeded` as soon as the tokens of this taker and of those ahead cannot arrive in time."""
         while not taker.may_ask:
             taker.has_waited = True
             self._calls.require_open()  # the caller ahead may use another client
-            if not taker.until_s:
-                # Leave before the read. Or a stream of such calls keeps the queue from emptying, and so from learning
-                # that tokens are no longer scarce.
-                takers.leave(taker)
-                await self._read_settings(taker, takers)
-                raise self._rejection(taker, takers)
             now_s = self._calls.now_s()
-            is_rate_old = taker.until_s < math.inf and now_s >= takers.backlog.read_s + POLL_S
-            if takers.is_late(taker, now_s) or is_rate_old:
+            if not taker.until_s or takers.is_late(taker, now_s):
+                await self._reject_if_late(taker, takers)
+            elif taker.until_s < math.inf and now_s >= takers.backlog.read_s + POLL_S:
                 await self._read_settings(taker, takers)
-                if takers.is_late(taker, self._calls.now_s()):
-                    raise self._rejection(taker, takers)
-            with contextlib.suppress(Late):
-                await taker.mailbox.get(min(POLL_S, self._calls.left_s(taker.until_s)))
-                return
+            else:
+                await self._pause(taker, min(POLL_S, self._calls.left_s(taker.until_s)))
+
+    async def _reject_if_late(self, taker: _Taker, takers: _Takers) -> None:
+        """Decides by the current rate and level. If the store has not told them within `POLL_S`, the known ones count.
+
+        A call that does not wait is rejected unless it may ask by then. If the tokens are there, that takes only as
+        long as the commands of the takers ahead.
+        """
+        decide_by_s = min(self._calls.now_s() + POLL_S, taker.until_s or math.inf)
+        takers.request_level(taker, self._calls.now_s())
+        await self._read_settings(taker, takers)
+        while not taker.may_ask and (now_s := self._calls.now_s()) < decide_by_s:
+            if taker in takers.level_requests:
+                await self._pause(taker, decide_by_s - now_s)
+            elif taker.until_s or takers.is_late(taker, now_s):
+                break
+            else:
+                takers.request_level(taker, now_s)
+        if takers.is_late(taker, self._calls.now_s()) or not (taker.until_s or taker.may_ask):
+            takers.leave(taker)
+            raise self._rejection(taker, takers)
 
     def _known_settings(self) -> Settings:
         """Returns the settings as this handle knows them, which may be out of date. If it knows no rate, the store
@@ -292,6 +354,7 @@ class _RateLimiter(NamedHandle):
                 until_s = self._calls.now_s() + self._calls.grace_s
                 return await self._result(taker, self._waiter.result(taker.asking, until_s))
         request = self._requests.take(self._name, taker.count, self._declared())
+        taker.asked_s = self._calls.now_s()
         if taker.has_waited:
             taker.asking = self._calls.submit(request, answer_s)
             tokens_left = await self._result(taker, self._waiter.outcome(taker.asking, answer_s))

@@ -1,11 +1,12 @@
-"""Callers that wait, in virtual time: behind others at a rate limiter, and at a member that hangs."""
+"""Callers that wait, in virtual time: in an outage, behind others at a rate limiter, and at a member that hangs."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -21,6 +22,62 @@ AT_ONCE_S = 0.1
 def sim() -> Iterator[Simulation[kv.Client]]:
     with raft_actors.simulate(seed=1) as given:
         yield given
+
+
+WAITS: dict[str, Callable[[Any, float], Any]] = {
+    "take": lambda store, s: store.rate_limiter("x", per_s=1).take(timeout_s=s),
+    "take at the stored rate": lambda store, s: store.rate_limiter("x").take(timeout_s=s),
+    "claim": lambda store, s: store.queue("x").claim(timeout_s=s),
+    "claim_many": lambda store, s: store.queue("x").claim_many(2, timeout_s=s),
+    "get": lambda store, s: store.queue("x").get(timeout=s),
+    "get without blocking": lambda store, s: store.queue("x").get(block=False),
+    "get_nowait": lambda store, s: store.queue("x").get_nowait(),
+    "get_nowait_batch": lambda store, s: store.queue("x").get_nowait_batch(2),
+    "put": lambda store, s: store.queue("x").put(1, timeout=s),
+    "put_nowait": lambda store, s: store.queue("x").put_nowait(1),
+    "put_nowait_batch": lambda store, s: store.queue("x").put_nowait_batch([1]),
+    "join": lambda store, s: store.queue("x").join(timeout_s=s),
+    "join with settings": lambda store, s: store.queue("x", maxsize=1).join(timeout_s=s),
+    "lock": lambda store, s: store.lock("x").acquire(timeout_s=s),
+    "try_acquire": lambda store, s: store.lock("x").try_acquire(),
+    "semaphore": lambda store, s: store.semaphore("x").acquire(timeout=s),
+    "barrier": lambda store, s: store.barrier("b", parties=2).wait(timeout_s=s),
+    "wait_for": lambda store, s: store.wait_for("x", timeout_s=s),
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.long
+class TestInAnOutage:
+    @pytest.mark.parametrize(("client_s", "answer_s"), [(None, 5), (2, 2)])
+    def test_a_shorter_timeout_never_waits_longer(
+        self, is_async: bool, client_s: float | None, answer_s: float
+    ) -> None:
+        with raft_actors.simulate(1, seed=1) as sim:
+            store, waited_s = sim.connect("ann", timeout_s=client_s), {}
+            store.put("a", 1)
+            for name, wait in WAITS.items():
+                for timeout_s in (0, 1):
+                    sim.faults.play([(0, 60, "isolate", "ann")])
+                    sim.sleep(0.01)
+                    began_s = sim.now_s
+                    with suppress(kv.Timeout, kv.NoQuorum):
+                        sim.gather(wait(store.aio if is_async else store, timeout_s))  # a blocking call raises first
+                    waited_s[name, timeout_s] = sim.now_s - began_s
+                    sim.faults.heal()
+        assert waited_s == pytest.approx(dict.fromkeys(waited_s, answer_s), abs=AT_ONCE_S)
+
+    def test_a_read_of_a_queue_has_no_limit_if_its_client_has_none(self, is_async: bool) -> None:
+        with raft_actors.simulate(1, seed=1) as sim:
+            store = sim.connect("ann", timeout_s=None)
+            for read in ("qsize", "empty", "full", "state", "dead_letters"):
+                sim.faults.play([(0, 7, "isolate", "ann")])
+                sim.sleep(0.01)
+                began_s = sim.now_s
+                result = getattr((store.aio if is_async else store).queue("x", maxsize=1), read)()
+                if is_async:
+                    sim.gather(result)
+                assert sim.now_s - began_s > 6
 
 
 class TestBehindOthersAtARateLimiter:
@@ -111,6 +168,41 @@ class TestBehindOthersAtARateLimiter:
         else:
             sim.sleep(1.1)
             self.rejected_at_once(sim, limiter, 1, timeout_s=150)
+
+    @pytest.mark.parametrize("is_async", [False, True])
+    @pytest.mark.parametrize(("counts", "burst", "timeout_s"), [([50], 50, 5), ([50], 60, 0), ([20, 20, 12], 50, 5)])
+    def test_a_deletion_fills_the_limiter_for_the_next_caller_at_once(
+        self, sim: Simulation[kv.Client], counts: list[int], burst: int, timeout_s: float, is_async: bool
+    ) -> None:
+        store = self.crowded(sim, counts, per_s=1, burst=burst)
+        sim.connect().rate_limiter("x").delete()
+        if is_async:
+            sim.gather(store.aio.rate_limiter("x", per_s=1, burst=burst).take(timeout_s=timeout_s))
+        else:
+            store.rate_limiter("x", per_s=1, burst=burst).take(timeout_s=timeout_s)
+
+    @pytest.mark.parametrize("timeout_s", [0, 5])
+    @pytest.mark.parametrize(("counts", "wait_s"), [([50], 10), ([50, 30], 40), ([20, 20, 20], 20)])
+    def test_after_a_deletion_the_waiters_still_count(
+        self, sim: Simulation[kv.Client], counts: list[int], wait_s: float, timeout_s: float
+    ) -> None:
+        limiter = self.crowded(sim, counts, per_s=1, burst=50).rate_limiter("x", per_s=1, burst=50)
+        sim.connect().rate_limiter("x").delete()
+        assert self.rejected_at_once(sim, limiter, 10, timeout_s) == pytest.approx(wait_s, abs=0.2)
+
+    def test_a_caller_is_served_by_the_current_level_if_the_first_waiter_is_cancelled(
+        self, sim: Simulation[kv.Client]
+    ) -> None:
+        limiter = self.crowded(sim, [], per_s=1, burst=50).aio.rate_limiter("x", per_s=1, burst=50)
+
+        async def main() -> None:
+            first, _ = (asyncio.create_task(limiter.take(count)) for count in (50, 40))
+            await asyncio.sleep(0.05)
+            await limiter.delete()
+            asyncio.get_running_loop().call_soon(first.cancel)
+            await limiter.take(timeout_s=5)
+
+        sim.gather(main())
 
     def test_no_wait_is_advised_for_more_than_the_burst(self, sim: Simulation[kv.Client]) -> None:
         with pytest.raises(kv.InvalidArgument, match="burst"):
