@@ -420,8 +420,9 @@ class Faults(RuleBuilder[str | None], Closing):
         it. `faults` lists those that began, and `check` raises if none did.
 
         Each entry lasts for its length. Of the running entries with one scope, the newest is in force, and the one
-        before it returns when it ends. For "pause" and "slow", the scope is the process. Nothing returns after `heal`,
-        `remove`, `resume`, `end_slow` or a kill of the process, or once your own fault has taken the scope.
+        before it returns when it ends. Of two with the same start, the shorter is in force. For "pause" and "slow", the
+        scope is the process. Nothing returns after `heal`, `remove`, `resume`, `end_slow` or a kill of the process, or
+        once your own fault has taken the scope.
 
         A list means the same faults in a simulation and on Ray. But real timing differs, so it need not cause the same
         failure.
@@ -453,8 +454,9 @@ class Faults(RuleBuilder[str | None], Closing):
     def check(self) -> None:
         """Raises `FaultFailed` if a fault definitely had no effect, in which case the run proves nothing.
 
-        A list of `play` is judged as a whole. It fails if it names a member or a label that never existed, or if none
-        of its faults has begun. Otherwise a vacant role, an idle client or a drop that hit nothing is no error.
+        A list of `play` is judged as a whole. It fails if it names a member or a label that never existed, if none of
+        its faults has begun, or if different entries hide one for its whole length. Otherwise a vacant role, an idle
+        client or a drop that hit nothing is no error.
         """
         ineffective, flaws = self._ask("ineffective"), self._ask("flaws_of_lists")
         if ineffective:

@@ -5,11 +5,15 @@ The list is plain data. For example, `(0.5, 7, "isolate", "ann", {"held": True})
 
 An injector skips an entry that it cannot begin, such as a kill of the leader during an election. `PlayedLists` keeps
 that from going unnoticed: it warns of each skipped entry, and tells `Faults.check` which lists prove nothing.
+
+Of the running entries with one scope, the one that began last is in force. So of two entries with the same start, the
+longer begins first: it returns when the shorter ends. An entry that is still never in force is *hidden*.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -78,6 +82,21 @@ class ListedFault:
         return [*self.nodes, *(node for rule in self.rules for node in nodes_of(rule))]
 
     @property
+    def tie(self) -> tuple[int, str]:
+        """Is equal for entries that begin together and may have the same scope, whichever members their roles mean."""
+        return _us(self.start_s), self.action or self.method
+
+    def effects(self) -> dict[object, object]:
+        """Returns what a fault without roles does in each of its scopes. A kill has no scope."""
+        if self.action == "last":
+            kind, _, only, *others = self.arguments
+            names = [name for node in self.nodes for name in process_names(node, only, has_tasks=True)]
+            return dict.fromkeys(names, (kind, *others))
+        if self.rules and self.rules[0].profile:  # a profile is replaced whole
+            return {(Rule, self.rules[0].profile): self.rules}
+        return {(type(rule), rule._scope()): rule for rule in self.rules}
+
+    @property
     def roles(self) -> list[str]:
         return [role for role in ROLES if role in self.targets]
 
@@ -141,7 +160,27 @@ def read_list(entries: Iterable[Sequence[Any]], *, has_tasks: bool = False) -> l
         except (TypeError, ValueError, FaultFailed) as invalid:
             cause = str(invalid).removeprefix(f"{_Translator.__name__}.").removeprefix(f"{RuleBuilder.__name__}.")
             raise ConfigError(f"faults[{position}] is invalid, so nothing is played: {cause}") from None
-    return faults
+    return _longest_first(faults)
+
+
+def _longest_first(faults: Sequence[ListedFault]) -> list[ListedFault]:
+    """Sorts the entries of each tie among themselves. The others keep their places, because a kill that comes after a
+    pause ends the pause."""
+    ties = defaultdict[object, deque[ListedFault]](deque)
+    for fault in sorted(faults, key=lambda each: -each.length_s):
+        if fault.action != "kill":
+            ties[fault.tie].append(fault)
+    return [ties[fault.tie].popleft() if fault.tie in ties else fault for fault in faults]
+
+
+def ordered_ties(faults: Sequence[ListedFault]) -> set[object]:
+    """Returns the ties whose entries must begin one after another, because their lengths differ."""
+    last_lengths_s = {fault.tie: fault.length_s for fault in faults}
+    return {fault.tie for fault in faults if fault.action != "kill" and fault.length_s != last_lengths_s[fault.tie]}
+
+
+def _us(seconds: float) -> int:
+    return round(seconds * 1e6)
 
 
 def _read_entry(entry: Sequence[Any], has_tasks: bool) -> ListedFault:
@@ -164,6 +203,8 @@ class PlayedList:
     """The members, servers and labels that the entries name."""
     is_random: bool
     """Whether `explore` or `bench --chaos` drew the list. Such a list is expected to miss at times."""
+    began_us: int
+    """When `play` was called."""
     has_begun: bool = False
     first_rejection: str | None = None
 
@@ -180,23 +221,43 @@ class PlayedList:
             )
 
 
+class _Begun(NamedTuple):
+    """An entry that has begun, with the times that its list gives it."""
+
+    start_us: int
+    end_us: int
+    played: PlayedList
+    fault: ListedFault
+
+
 class PlayedLists:
     """The lists of one injector that `Faults.check` judges."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._judged: list[PlayedList] = []
+        self._begun: list[_Begun] = []
+        """The entries of those lists that have a scope, in the order in which they began."""
 
-    def add(self, faults: Sequence[ListedFault], is_random: bool) -> PlayedList:
+    def add(self, faults: Sequence[ListedFault], is_random: bool, now_ns: int) -> PlayedList:
         """Raises `ConfigError` if there are too many lists."""
         if len(self._judged) >= FAULTS_MAX:
             raise ConfigError(f"the limit of {FAULTS_MAX} lists in one run is reached: start a new store to play more")
         nodes = dict.fromkeys(node for fault in faults for node in fault.targets if node not in ROLES)
         name = f"played list {len(self._judged) + 1}"
-        played = PlayedList(group=self._group, name=name, nodes=tuple(nodes), is_random=is_random)
+        played = PlayedList(
+            group=self._group, name=name, nodes=tuple(nodes), is_random=is_random, began_us=now_ns // 1000
+        )
         if faults and not is_random:
             self._judged.append(played)
         return played
+
+    def note_begun(self, played: PlayedList, fault: ListedFault) -> None:
+        """`fault` has members in place of its roles."""
+        played.has_begun = True
+        if not played.is_random and fault.action != "kill" and len(self._begun) < FAULTS_MAX:
+            start_us = played.began_us + _us(fault.start_s)
+            self._begun.append(_Begun(start_us, start_us + _us(fault.length_s), played, fault))
 
     def nodes(self) -> set[Node]:
         return {node for played in self._judged for node in played.nodes}
@@ -210,7 +271,36 @@ class PlayedLists:
             elif not played.has_begun:
                 cause = played.first_rejection or "let its first start pass before you call heal() or check()"
                 found.append(f"no fault of {played.name} has begun, so the run proves nothing: {cause}")
-        return found
+        return found + [
+            f"the {fault.method} at {fault.start_s:g} s of {played.name} was never in force, because different entries "
+            f"with its scope hide it for all of its {fault.length_s:g} s: give it a time of its own, or leave it out"
+            for _, _, played, fault in self._hidden()
+        ]
+
+    def _hidden(self) -> list[_Begun]:
+        """Returns the entries that are hidden in each of their scopes. An entry without a length asks for nothing."""
+        entries = sorted((each for each in self._begun if each.start_us < each.end_us), key=lambda each: each.start_us)
+        later = defaultdict[object, list[tuple[_Begun, object]]](list)
+        hidden = []
+        for entry in reversed(entries):
+            effects = entry.fault.effects()
+            if all(_is_covered(entry, effect, reversed(later[scope])) for scope, effect in effects.items()):
+                hidden.append(entry)
+            for scope, effect in effects.items():
+                later[scope].append((entry, effect))
+        return hidden[::-1]
+
+
+def _is_covered(entry: _Begun, effect: object, later: Iterable[tuple[_Begun, object]]) -> bool:
+    """Whether the later entries of one scope, oldest first, leave no gap in which the entry's effect is in force."""
+    covered_us = entry.start_us
+    for other, other_effect in later:
+        if other.start_us > covered_us or other_effect == effect:
+            return False
+        covered_us = max(covered_us, other.end_us)
+        if covered_us >= entry.end_us:
+            return True
+    return False
 
 
 def _never_existed(played: PlayedList, node: Node) -> str:

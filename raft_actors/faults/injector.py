@@ -37,7 +37,7 @@ from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
-from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, require_capacity
+from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, ordered_ties, require_capacity
 from raft_actors.faults.fault_log import Fault, FaultLog, kept_rules, playing
 from raft_actors.faults.fault_rows import FaultRows
 from raft_actors.faults.model.plan import Plan
@@ -224,18 +224,33 @@ class FaultInjector:
             is_random: Whether the list was drawn at random. Then it causes no warning, and `check` ignores it.
         """
         require_capacity(len(self._listed) + len(faults))
-        played = self._lists.add(faults, is_random)
+        played = self._lists.add(faults, is_random, now_ns())
         began_s, stopped = monotonic(), asyncio.Event()
+        # Beginning a fault takes several steps, so a shorter entry would overtake a longer one if it did not wait.
+        ordered, previous = ordered_ties(faults), dict[object, asyncio.Event]()
         for fault in faults:
-            task = asyncio.create_task(self._play_fault(played, fault, began_s, stopped))
+            after = previous.get(fault.tie) if fault.tie in ordered else None
+            is_begun = previous[fault.tie] = asyncio.Event()
+            task = asyncio.create_task(self._play_fault(played, fault, began_s, stopped, after, is_begun))
             self._listed[task] = stopped
             task.add_done_callback(self._listed.pop)
 
     async def _play_fault(
-        self, played: PlayedList, listed: ListedFault, began_s: float, stopped: asyncio.Event
+        self,
+        played: PlayedList,
+        listed: ListedFault,
+        began_s: float,
+        stopped: asyncio.Event,
+        after: asyncio.Event | None,
+        is_begun: asyncio.Event,
     ) -> None:
-        """Is never cancelled, because that could leave a fault half injected."""
+        """Is never cancelled, because that could leave a fault half injected.
+
+        The entry begins once `after` is set. It sets `is_begun` when it has begun, or was skipped.
+        """
         await _wait(stopped, began_s + listed.start_s - monotonic())
+        if after is not None:
+            await after.wait()
         with playing(listed.length_s) as begun:
             beginning = asyncio.create_task(self._begin_listed(played, listed, stopped))
             self._beginning.add(beginning)
@@ -244,6 +259,7 @@ class FaultInjector:
             except Exception:  # what has begun must still end
                 LOG.exception("store=%s could not begin a listed %s", self._group, listed.method)
             self._beginning.remove(beginning)
+            is_begun.set()
         for fault in begun:
             await _wait(stopped, listed.length_s - (now_ns() - fault.began_ns) / 1e9)
             await self._end_played(fault, stopped)
@@ -253,7 +269,7 @@ class FaultInjector:
             with played.skipping(listed):  # the other nodes are still hit
                 await self._check_nodes(node)
                 await self.do(listed.action, node, *listed.arguments)
-                played.has_begun = True
+                self._lists.note_begun(played, fault)
 
         with played.skipping(listed):
             members = await self.pick(listed.targets, ASK_S) if listed.roles and not stopped.is_set() else {}
@@ -262,7 +278,7 @@ class FaultInjector:
             fault = listed.resolved(members)
             if fault.rules:
                 await self.add(fault.method, fault.rules)
-                played.has_begun = True
+                self._lists.note_begun(played, fault)
             for outcome in await asyncio.gather(*map(hit, fault.nodes), return_exceptions=True):
                 if isinstance(outcome, BaseException):
                     raise outcome

@@ -144,7 +144,7 @@ class SimulatedInjector:
 
     def play(self, faults: Sequence[ListedFault], is_random: bool = False) -> None:
         require_capacity(len(self._listed) + len(faults))
-        played = self._lists.add(faults, is_random)
+        played = self._lists.add(faults, is_random, self._now_ns())
         self.list_count += 1
         for fault in faults:
             self._listed[key := object()] = []
@@ -157,11 +157,11 @@ class SimulatedInjector:
             fault = listed.resolved(self.pick(listed.targets, 0) if listed.roles else {})
             if fault.rules:
                 self.add(fault.method, fault.rules)
-                played.has_begun = True
+                self._lists.note_begun(played, fault)
             for node in fault.nodes:
                 with played.skipping(listed):  # as on Ray, the other nodes are still hit
                     self.do(fault.action, node, *fault.arguments)
-                    played.has_begun = True
+                    self._lists.note_begun(played, fault)
         self._world.timeline.after(round(listed.length_s * SECOND_US), None, self._end_listed, key)
 
     def _end_listed(self, key: object, *, is_healed: bool = False) -> None:

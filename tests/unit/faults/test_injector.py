@@ -184,6 +184,32 @@ def test_a_listed_fault_that_is_just_beginning_does_not_outlast_the_list(
     asyncio.run(play())
 
 
+def test_a_shorter_entry_does_not_overtake_a_longer_one_with_its_start(
+    injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The longer entry is slow to begin, because its role has to be resolved."""
+
+    async def pick(*_: object) -> dict[Node, int]:
+        await asyncio.sleep(0.02)
+        return {"leader": 0}
+
+    monkeypatch.setattr(injector, "pick", pick)
+    monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: object())
+
+    async def play() -> None:
+        listed = [(0, 200, "slow_disk", 0, 50), (0, 600, "slow_disk", "leader", 10), (0, 600, "slow_disk", 0, 20)]
+        await injector.play(read_list(listed))
+        async with asyncio.timeout(20):
+            while len(injector._fault_log.faults) < 3:
+                await asyncio.sleep(0.001)
+        assert [rule.row()["sync_ms"] for rule in injector._plan.rules] == [50]
+        (flaw,) = await injector.flaws_of_lists()
+        assert "hide it for all of its 600 s" in flaw
+        await injector.close()
+
+    asyncio.run(play())
+
+
 def test_a_list_is_judged_by_its_nodes_and_by_whether_it_began(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

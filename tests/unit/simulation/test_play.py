@@ -90,6 +90,26 @@ class TestOverlaps:
         assert last["params"]["continues"] == first["fault_id"]
         assert all(last["params"].get(name) == first["params"].get(name) for name in ("rules", "stop_ms", "for_s"))
 
+    @pytest.mark.parametrize("order", [1, -1])
+    @pytest.mark.parametrize(
+        ("short", "long"),
+        [
+            (("delay", (50, 50)), ("delay", (10, 10))),
+            (("isolate", 1, {"held": True}), ("isolate", 1)),
+            (("pause", 1), ("slow", 1)),
+            (("slow", 1), ("pause", 1)),
+        ],
+        ids=lambda entry: entry[0],
+    )
+    def test_at_equal_starts_the_shorter_entry_is_in_force(self, sim: Sim, short: Any, long: Any, order: int) -> None:
+        began_s = play_for(sim, 2, *[(0, 0.5, *short), (0, 1.5, *long)][::order])
+        assert periods(sim, began_s) == [(long[0], 0, 0), (short[0], 0, 0.5), (long[0], 0.5, 1.5)]
+        sim.faults.check()
+
+    def test_a_kill_keeps_its_place_among_entries_with_its_start(self, sim: Sim) -> None:
+        began_s = play_for(sim, 2, (0, 0, "kill", 1), (0, 1, "pause", 1))
+        assert periods(sim, began_s) == [("kill", 0, 0), ("pause", 0, 1)]
+
     def test_a_client_meets_the_delay_that_has_returned(self, sim: Sim) -> None:
         store = sim.connect("ann")
         store.put("k", 0)
@@ -182,6 +202,44 @@ class TestListsThatDoNothing:
         with pytest.raises(FaultFailed, match="connect with label='ann'"):
             sim.faults.check()
         sim.connect("ann").close()
+        sim.faults.check()
+
+    @pytest.mark.parametrize(
+        "hiding",
+        [
+            [(0.1, 0.3, "delay", (5, 5)), (0.1, 0.3, "delay", (9, 9))],
+            [(0.1, 0.3, "delay", (5, 5)), (0.1, 0.2, "delay", (9, 9)), (0.3, 0.5, "delay", (7, 7))],
+            [(0.1, 0.3, "drop", {"reply": 0.1}), (0.1, 0.3, "drop", {"request": 0.2, "reply": 0.2})],
+            [(0.1, 0.3, "long_delays"), (0.1, 0.3, "long_delays", False)],
+            [(0.1, 0.3, "slow_disk", "leader", 5), *((0.1, 0.3, "slow_disk", member, 9) for member in range(3))],
+            [(0.1, 0.3, "slow", 1), (0.1, 0.3, "pause", 1)],
+            [(0.1, 0.3, "pause", "s1"), (0.1, 0.3, "slow", 1)],
+        ],
+        ids=lambda entries: entries[0][2],
+    )
+    def test_an_entry_that_others_hide_for_its_whole_length(self, sim: Sim, hiding: Any) -> None:
+        play_for(sim, 1, *hiding)
+        with pytest.raises(FaultFailed, match=rf"^the {hiding[0][2]} at 0.1 s of played list 1 was never in force.*$"):
+            sim.faults.check()
+
+    def test_another_list_may_hide_an_entry(self, sim: Sim) -> None:
+        sim.faults.play([(0, 0.2, "delay", (50, 50))])
+        play_for(sim, 1, (0, 0.6, "delay", (10, 10)))
+        with pytest.raises(FaultFailed, match="list 1 was never in force"):
+            sim.faults.check()
+
+    def test_an_entry_is_not_hidden_if_anything_that_it_asks_for_happens(self, sim: Sim) -> None:
+        for entries in (
+            [(0, 0.3, "delay", (5, 5))] * 2,
+            [(0, 0.3, "delay", (5, 5)), (0, 0.1, "delay", (9, 9)), (0.15, 0.2, "delay", (9, 9))],
+            [(0, 0.3, "drop", {"request": 0.1, "reply": 0.1}), (0, 0.3, "drop", {"reply": 0.2})],
+            [(0, 0.3, "slow", 1), (0, 0.3, "pause", "s1")],
+            [(0, 0.1, "pause", 1), (0, 0.3, "pause", 1), (0, 0.3, "pause", 1), (0.1, 0.1, "pause", 1)],
+            [(0, length_s, "kill", 2, {"stay_down": True}) for length_s in (0.1, 0.3, 0.3)],
+        ):
+            play_for(sim, 0.4, *entries)
+        sim.faults._play_random([(0, 0.3, "delay", (5, 5)), (0, 0.3, "delay", (9, 9))])
+        sim.sleep(0.4)
         sim.faults.check()
 
     def test_each_list_has_to_begin(self, sim: Sim) -> None:
