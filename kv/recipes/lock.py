@@ -31,7 +31,7 @@ from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import Store
 from raft_actors.kv.recipes.lease import AsyncLease, BaseLease, HeldLease, Lease, for_calling_task
-from raft_actors.kv.recipes.permit_callers import Caller, PermitsByCaller
+from raft_actors.kv.recipes.permit_callers import PermitCaller, PermitsByCaller
 from raft_actors.kv.recipes.shared_tries import try_together
 from raft_actors.kv.recipes.wait_queue import WaitQueue, one_timeout
 
@@ -96,7 +96,7 @@ class _Permits(WaitQueue):
 
     async def _acquire_as(
         self,
-        caller: Caller,
+        caller: PermitCaller,
         kind: Callable[[HeldLease], P],
         waits: bool,
         timeout: float | UseDefault | None,
@@ -130,7 +130,9 @@ class _Permits(WaitQueue):
         except GrantsPaused:
             return False
 
-    def _remember(self, caller: Caller, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition) -> P:
+    def _remember(
+        self, caller: PermitCaller, kind: Callable[[HeldLease], P], lease: HeldLease, position: WaitPosition
+    ) -> P:
         """Wraps the granted lease in a permit of the class `kind`, and records it for the caller's `release()`."""
         self._acquired.prune()
         return self._acquired.add(caller, kind(lease), self._holders_max(position))
@@ -138,7 +140,7 @@ class _Permits(WaitQueue):
     def _holders_max(self, position: WaitPosition) -> int:
         return 1 if self._role is ContenderRole.LOCK else position.permits
 
-    def _take_back(self, caller: Caller) -> Any:
+    def _take_back(self, caller: PermitCaller) -> Any:
         """Returns the permit that the caller's `release()` means, and forgets it."""
         try:
             return self._acquired.take(caller)
@@ -189,7 +191,7 @@ class _BlockingPermits(_Permits):
             InvalidArgument: This semaphore's `permits` differs from the stored number.
             Cancelled: `cancel` was called.
         """
-        return self._calls.run(self._acquire_as(Caller(), Permit, blocking, timeout, timeout_s))
+        return self._calls.run(self._acquire_as(PermitCaller(), Permit, blocking, timeout, timeout_s))
 
     def try_acquire(self) -> Permit | None:
         """Acquires a permit without waiting, if one is free and no other caller waits. Otherwise it changes nothing.
@@ -200,7 +202,7 @@ class _BlockingPermits(_Permits):
         Raises:
             Timeout: The store did not answer within the client's timeout, or was restored less than 15 s ago.
         """
-        return self._calls.run(self._attempt(0, partial(self._remember, Caller(), Permit)))
+        return self._calls.run(self._attempt(0, partial(self._remember, PermitCaller(), Permit)))
 
     @blocking
     @checked()
@@ -221,10 +223,10 @@ class _BlockingPermits(_Permits):
         Raises:
             InvalidArgument: No `acquire` of this object is left to release.
         """
-        self._take_back(Caller()).release()
+        self._take_back(PermitCaller()).release()
 
     def __enter__(self) -> Permit:
-        caller = Caller()
+        caller = PermitCaller()
 
         def enter(lease: HeldLease, position: WaitPosition) -> Permit:
             return self._entered.add(caller, Permit(lease).__enter__(), self._holders_max(position))
@@ -232,7 +234,7 @@ class _BlockingPermits(_Permits):
         return self._calls.run(self._acquire(USE_DEFAULT, enter))
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        permit = self._entered.take(Caller())
+        permit = self._entered.take(PermitCaller())
         permit.__exit__(kind, failure, traceback)
 
     async def __aenter__(self) -> NoReturn:
@@ -343,27 +345,27 @@ class _AsyncPermits(_Permits):
             timeout: Seconds to wait, after which the call returns False. None or -1: no limit.
             timeout_s: Seconds to wait, after which the call raises `Timeout`; by default this object's. None: no limit.
         """
-        return self._acquire_as(Caller(), for_calling_task(AsyncPermit), blocking, timeout, timeout_s)
+        return self._acquire_as(PermitCaller(), for_calling_task(AsyncPermit), blocking, timeout, timeout_s)
 
     def try_acquire(self) -> Coroutine[Any, Any, AsyncPermit | None]:
         """Like `Semaphore.try_acquire`."""
-        return self._attempt(0, partial(self._remember, Caller(), for_calling_task(AsyncPermit)))
+        return self._attempt(0, partial(self._remember, PermitCaller(), for_calling_task(AsyncPermit)))
 
     locked = awaited(_BlockingPermits.locked)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Like `Semaphore.release`. The caller is the task that makes the call, whichever task awaits the result."""
-        return self._release_as(Caller())
+        return self._release_as(PermitCaller())
 
-    async def _release_as(self, caller: Caller) -> None:
+    async def _release_as(self, caller: PermitCaller) -> None:
         await self._take_back(caller).release()
 
     async def __aenter__(self) -> AsyncPermit:
         permit, position = await self._acquire(USE_DEFAULT, lambda lease, position: (AsyncPermit(lease), position))
-        return self._entered.add(Caller(), await permit.__aenter__(), self._holders_max(position))
+        return self._entered.add(PermitCaller(), await permit.__aenter__(), self._holders_max(position))
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        permit = self._entered.take(Caller())
+        permit = self._entered.take(PermitCaller())
         await permit.__aexit__(kind, failure, traceback)
 
 

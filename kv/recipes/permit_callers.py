@@ -31,7 +31,7 @@ LOST_MAX: Final = 1_000
 """How many lost permits an object remembers, beyond the number that can be held at once."""
 
 
-class Caller:
+class PermitCaller:
     """The task or thread that is calling now."""
 
     def __init__(self) -> None:
@@ -47,11 +47,11 @@ class Caller:
         runner = self._runner()
         return runner is None or (runner.done() if isinstance(runner, asyncio.Task) else not runner.is_alive())
 
-    def shares_runner(self, other: Caller) -> bool:
+    def shares_runner(self, other: PermitCaller) -> bool:
         """Whether both calls were made in the same task or thread."""
         return self._runner() is other._runner() is not None
 
-    def continues(self, earlier: Caller) -> bool:
+    def continues(self, earlier: PermitCaller) -> bool:
         """Whether both calls belong to the same piece of work.
 
         In a task they do. In a thread, one function must have led to both calls, from two different places. A pool or
@@ -67,7 +67,7 @@ class Caller:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Entry:
-    caller: Caller
+    caller: PermitCaller
     permit: BaseLease
 
     @property
@@ -89,14 +89,14 @@ class PermitsByCaller:
         self._holders_max = 1
         """How many permits could be held at once when the newest was granted."""
 
-    def add(self, caller: Caller, permit: P, holders_max: int) -> P:
+    def add(self, caller: PermitCaller, permit: P, holders_max: int) -> P:
         self._holders_max = holders_max
         self._entries.append(_Entry(caller, permit))
         if len(self._entries) > holders_max and sum(not each.is_lost for each in self._outstanding()) > holders_max:
             permit._held.renewer.renew_soon()  # the store has revoked one of them, and the renewal finds out which
         return permit
 
-    def take(self, caller: Caller) -> Any:
+    def take(self, caller: PermitCaller) -> Any:
         """Removes and returns the permit that the caller's release means. Raises `IndexError` if there is none."""
         with self._lock:
             own = [each for each in self._entries.copy() if caller.continues(each.caller)]
@@ -104,7 +104,7 @@ class PermitsByCaller:
             self._entries.remove(entry)
             return entry.permit
 
-    def _choose_for(self, caller: Caller) -> _Entry:
+    def _choose_for(self, caller: PermitCaller) -> _Entry:
         """Chooses for a caller that has no permit that is certainly its own."""
         outstanding = self._outstanding()
         # If there are more permits than can be held, the store has revoked some, and this process has yet to learn it.
