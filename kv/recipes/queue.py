@@ -142,7 +142,7 @@ class Queue(QueueCalls):
         for value, (key, delay_s, tries, error) in items:
             cut = None if error is None else error.encode(errors="backslashreplace")[:TEXT_BYTES_MAX]
             new_items.append(self._requests.new_item(value, key, delay_s)._replace(tries=tries, error=cut))
-        await self._put(new_items, None)
+        await self._put(new_items, None, self._calls.until_s(USE_DEFAULT), waits_for_capacity=False)
 
     # -- taking -------------------------------------------------------------------------------------------------------
 

@@ -308,7 +308,13 @@ class QueueCalls(NamedHandle):
         return Enqueue(encode_name(self._name), self._declared(), items, waiting_lease_id)
 
     async def _put(
-        self, items: Sequence[NewItem], called_ns: int | None, until_s: float = NO_WAIT, fence: LeaseToken | None = None
+        self,
+        items: Sequence[NewItem],
+        called_ns: int | None,
+        until_s: float = NO_WAIT,
+        fence: LeaseToken | None = None,
+        *,
+        waits_for_capacity: bool = True,
     ) -> int:
         """Enqueues the items, and returns how many were added. If the queue is full, waits for a reservation before it
         sends the items again. `called_ns`: when the call began to encode the items, for the first request's row."""
@@ -321,7 +327,7 @@ class QueueCalls(NamedHandle):
                 try:
                     added = await self._waiter.call(request, self._answer_s(until_s))
                 except Full as full:
-                    if not (contender.has_time and await self._wait_for_capacity(contender)):
+                    if not (waits_for_capacity and contender.has_time and await self._wait_for_capacity(contender)):
                         raise QueueFull(
                             full.message, outcome="not_done", count=full.count, count_max=full.count_max
                         ) from None
