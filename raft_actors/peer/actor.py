@@ -61,7 +61,7 @@ class RayPeer(MaintainablePeer):
         beyond the paper:   hello, join, report_hashes, request_entry, supersede, is_restorable
     The user, directly
         Ruaft's interface:  get_state, start, verify_authority, save_snapshot, kill
-        the step of start:  propose
+        a raw log entry:    propose
     The user, through `kv`, a client or `raft-kv`
         an inspection:      status, describe, made_with, hung_call
         a change:           membership, ask, restart

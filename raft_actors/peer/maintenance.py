@@ -31,7 +31,7 @@ class MaintainablePeer(Peer):
     # -- a shutdown, and the start after it ----------------------------------------------------------------------------
 
     def check_files(self) -> str | None:
-        """Before a shutdown: makes the check of every second at once. Returns what the next start would lack, or
+        """Before a shutdown: checks the files now, not within a second. Returns what the next start would lack, or
         `DIRECTORY_EMPTY`; None if it would lack nothing, or this peer cannot tell."""
         if self._status.state is PeerState.UNINITIALISED:
             return DIRECTORY_EMPTY

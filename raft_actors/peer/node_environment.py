@@ -90,7 +90,7 @@ class NodeEnvironment:
                     opening, self._path, options.group, options.member_id, options.allow_unsafe_data_dir
                 )
         if isinstance(storage, FileStorage):
-            self._changing = storage.watch.changing
+            self._changing = storage.known_files.changing
         self._opened_id = storage.recovered.incarnation.directory_id
         return storage
 

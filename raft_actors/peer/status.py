@@ -278,7 +278,7 @@ def status_of_engine(engine: PeerEngine) -> RunningRow:
         "taking_bytes": snapshots.received_bytes(is_fetched=False),
         "fetching_bytes": snapshots.received_bytes(is_fetched=True),
         "snapshot_error": snapshots.error,
-        "lost_files": snapshots.loss,
+        "lost_files": None if (loss := snapshots.loss) is None else loss.why,
         "divergence": engine.state_hashes.divergence(),
         "application": feed.epoch is not None,
         "reads_waiting": 0 if state.leading is None else len(state.leading.reads),

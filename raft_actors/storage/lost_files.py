@@ -6,7 +6,7 @@ its next start would fail. So there is one rule: whatever a start needs is check
 
     what is lost                                   what makes up for it
     the last segment                               its bytes, which wal.py keeps
-    IDENTITY, LOCK, a marker file such as STARTS   their bytes, which `FileWatch` keeps
+    IDENTITY, LOCK, a marker file such as STARTS   their bytes, which `KnownFiles` keeps
     an earlier segment, the newest snapshot        a newer snapshot, for which the peer asks its server
     the whole directory                            a new directory with the first two rows, and then a snapshot
 
@@ -21,6 +21,7 @@ import stat
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from raft_actors.core.types import LogIndex
@@ -33,7 +34,9 @@ from raft_actors.storage.starts import STARTS
 LOG: Final = logging.getLogger("raft_actors.storage")
 
 MARKERS: Final = (LOCK, STARTS, COPY, COUNTS, SUPERSEDED)
-"""The small files without which a write is still durable."""
+"""The small files beside IDENTITY. A write does not check them, because it is durable without them."""
+RECREATION_BYTES: Final = 1024 * 1024
+"""Disk space for the folders and the small files of a deleted directory, with a wide margin."""
 DIRECTORY_GONE: Final = "its data directory was deleted, renamed or replaced"
 """Begins a `Loss` that no snapshot makes up for. The member's next write ends its process."""
 
@@ -45,8 +48,12 @@ class Loss(NamedTuple):
     snapshot_index: LogIndex = LogIndex(0)
     """A snapshot of at least this index makes up for the loss. 0: no snapshot does."""
 
+    @property
+    def is_directory_gone(self) -> bool:
+        return self.why.startswith(DIRECTORY_GONE)
 
-class FileWatch:
+
+class KnownFiles:
     """Remembers the status of each intact file, so that a check reads only the files that something has touched.
 
     Any thread may call `changing`. All else is for the thread that writes the log.
@@ -82,7 +89,7 @@ class FileWatch:
         self._intact[name] = status
         return True
 
-    def is_unchanged(self, name: str) -> bool:
+    def is_small_file_intact(self, name: str) -> bool:
         """`is_intact` for IDENTITY or a marker."""
         return self.is_intact(name, lambda: self._directory.read(name) == self._contents[name])
 
@@ -106,7 +113,7 @@ class FileWatch:
     def lost_markers(self) -> list[str]:
         """Raises OSError."""
         with self._markers_mutex:
-            return [name for name in MARKERS if name in self._contents and not self.is_unchanged(name)]
+            return [name for name in MARKERS if name in self._contents and not self.is_small_file_intact(name)]
 
     def rewrite(self, name: str) -> None:
         """Writes IDENTITY or a marker again. Raises OSError."""
@@ -118,7 +125,8 @@ class FileWatch:
     def recreate_directory(self, segment_name: str, segment: bytes) -> None:
         """Makes the deleted directory again, with the small files and the last segment. Raises as `recreate` does."""
         with self._markers_mutex:
-            self._directory.recreate({**self._contents, segment_name: segment})
+            recreate = partial(self._directory.recreate, {**self._contents, segment_name: segment})
+            self._directory.reserve.retry_if_full(recreate, len(segment) + RECREATION_BYTES)
         LOG.warning(
             "another program has deleted %s, so its member has made the directory again from memory: to delete a "
             "store, call kv.shutdown(name, delete_data=True)",

@@ -191,6 +191,9 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     Raises `LogDamaged` (file, offset, index), `StorageError`, or OSError from the disk.
     """
     numbers = segment_numbers(directory)
+    names = directory.files.list_names(directory.descriptor)
+    rewrites = sorted(name for name in names if name.endswith(SEGMENT_SUFFIX + UNFINISHED_SUFFIX))
+    _require_last_segment(directory, max(numbers, default=0), rewrites)
     found = find_snapshot(directory)
     log = RecoveredLog(number=max(numbers, default=0), snapshots=found)
     after_head: list[SegmentHeader] = []  # the headers of half-created files, whose opening is incomplete
@@ -229,9 +232,15 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     log.files = [each for each in log.files if each.number <= log.continues.segment]
     kept = {each.number for each in log.files}
     log.void = [segment_name(number) for number in numbers if number not in kept]
-    names = directory.files.list_names(directory.descriptor)
-    log.void += sorted(name for name in names if name.endswith(SEGMENT_SUFFIX + UNFINISHED_SUFFIX))
+    log.void += rewrites
     return log
+
+
+def _require_last_segment(directory: DataDirectory, highest: int, rewrites: list[str]) -> None:
+    """Raises `LogDamaged` if an unfinished rewrite (wal.py) shows that there was a segment beyond the highest."""
+    for name in (each.removesuffix(UNFINISHED_SUFFIX) for each in rewrites):
+        if (match := _SEGMENT_NAME.fullmatch(name)) and int(match[1]) > highest:
+            raise damaged(directory.path, name, 0, 0, "deleted, and its member ended before it had written it again")
 
 
 def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[Segment]) -> None:

@@ -100,7 +100,7 @@ from raft_actors.storage.directory import (
 from raft_actors.storage.files import READ_WRITE, Files, FileStatus, read_all
 from raft_actors.storage.interface import DiskUsage, Reading, Recovered
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
-from raft_actors.storage.lost_files import DIRECTORY_GONE, FileWatch, Loss, describe_move
+from raft_actors.storage.lost_files import DIRECTORY_GONE, KnownFiles, Loss, describe_move
 from raft_actors.storage.records import (
     CRC_BYTES,
     Position,
@@ -149,7 +149,7 @@ class FileStorage:
         """The current segment's status when it was last found intact."""
         self._written: list[bytes] = []
         """All bytes of the current segment, in case it has to be rewritten."""
-        self.watch: Final = FileWatch(directory)
+        self.known_files: Final = KnownFiles(directory)
         self._is_in_place = True
         """Whether the last check has found the directory at its path."""
         self._recreation_failure: str | None = None
@@ -486,7 +486,8 @@ class FileStorage:
     def _require_in_place(self) -> None:
         """Raises if the last check did not find the directory at its path: a write there is not durable."""
         if not self._is_in_place:
-            self._fail(OSError(errno.ENOENT, "its directory was removed or replaced while the member was running"))
+            why = self._recreation_failure or "its directory was removed or replaced while the member was running"
+            self._fail(OSError(errno.ENOENT, why))
 
     def _require_usable(self) -> None:
         assert not self._closed, "the storage was closed"
@@ -516,29 +517,33 @@ class FileStorage:
 
     def _rewrite_markers(self) -> list[str]:
         """Returns the markers that are still lost. Raises OSError."""
-        if not (lost := self.watch.lost_markers()):
+        if not (lost := self.known_files.lost_markers()):
             return []
         time.sleep(REWRITE_DELAY_S)
         for name in lost:
             with suppress(OSError, StorageError):
                 if self._directory.is_in_place():
-                    self.watch.rewrite(name)
+                    self.known_files.rewrite(name)
                     _warn_of_rewrite(f"{self._directory.path}/{name}")
-        return self.watch.lost_markers()
+        return self.known_files.lost_markers()
 
     def _check_earlier_files(self) -> Loss | None:
         """Checks the newest snapshot, and the segments before the last one. Raises OSError."""
         index, log_files = self._snapshot_index, self._log_files
         snapshot = self._name_of(index)
-        self.watch.retain({snapshot.file, *(segment_name(each.number) for each in log_files)})
+        self.known_files.retain({snapshot.file, *(segment_name(each.number) for each in log_files)})
         changed = [at for at, each in enumerate(log_files[:-1]) if not self._is_earlier_segment_intact(each)]
         # Without a snapshot, a start also needs the files before the first entry: they hold the genesis.
         first = first_needed(log_files, index) if index else 0
         lost = [segment_name(log_files[at].number) for at in changed if at >= first]
-        if index and not self.watch.is_intact(snapshot.file, partial(self._is_complete, snapshot)):
+        if index and not self.known_files.is_intact(snapshot.file, partial(self._is_complete, snapshot)):
             lost.append(f"its snapshot of index {index}")
         if lost:
             begins = min(each.before.index for each in log_files[changed[-1] + 1 :]) if changed else 0
+            if begins > self._state.last.index:  # a truncation has left no entry that a snapshot could reach
+                self._next_segment(self._state.hard_state, self._state.last)
+                self.mark_synced()
+                begins = self._state.last.index
             return _loss_of(lost, LogIndex(max(begins, index + 1)))
         if changed:
             self._remove_changed([log_files[at] for at in changed])
@@ -552,7 +557,7 @@ class FileStorage:
             crc = self._directory.read(name, CRC_BYTES, file.end.offset - CRC_BYTES)
             return len(crc) == CRC_BYTES and last_crc(crc) == file.end.chain
 
-        return self.watch.is_intact(name, has_its_crc)
+        return self.known_files.is_intact(name, has_its_crc)
 
     def _remove_changed(self, covered: list[LogFile]) -> None:
         """A start skips a missing segment that its snapshot covers, but rejects other bytes under its name."""
@@ -584,7 +589,7 @@ class FileStorage:
                     return
             elif not self._is_segment_intact(checked):
                 self._rewrite(segment_name(self._end.segment))
-            elif not self.watch.is_unchanged(IDENTITY):
+            elif not self.known_files.is_small_file_intact(IDENTITY):
                 self._rewrite(IDENTITY)
             else:
                 return
@@ -614,7 +619,7 @@ class FileStorage:
         file = f"{self._directory.path}/{name}"
         try:
             if name == IDENTITY:
-                self.watch.rewrite(IDENTITY)
+                self.known_files.rewrite(IDENTITY)
             else:
                 self._continue_in(self._directory.replace(name, self._written))
         except FileNotFoundError:
@@ -631,7 +636,7 @@ class FileStorage:
         name = segment_name(self._end.segment)
         try:
             if self._directory.is_deleted():
-                self.watch.recreate_directory(name, b"".join(self._written))
+                self.known_files.recreate_directory(name, b"".join(self._written))
                 self._continue_in(self._directory.open(name, READ_WRITE))
         except FileNotFoundError:
             pass  # the other program is still deleting

@@ -113,7 +113,7 @@ class SnapshotManager:
         """For each request that is waiting: the index that the snapshot must reach."""
         self.error: str | None = None
         """Why the last job failed; None after a success."""
-        self.loss: str | None = None
+        self.loss: Loss | None = None
         """What a start would lack, according to the last check of the files."""
         self._renew_after: LogIndex | None = None
         """The index beyond which a renewed snapshot is due, if one is."""
@@ -169,7 +169,7 @@ class SnapshotManager:
         """Renews the snapshot if that makes up for the loss, unless one that was stored since the check does."""
         if loss is not None and self.loss is None:
             self._ports.note("files_lost", {"why": loss.why, "warning": "keep other programs out of the directory"})
-        self.loss = None if loss is None else loss.why
+        self.loss = loss
         if loss is not None and loss.snapshot_index > self._stored_index:
             self.renew(LogIndex(loss.snapshot_index - 1))
 
@@ -182,7 +182,14 @@ class SnapshotManager:
     def needs_entry(self) -> bool:
         """Whether the log is too short for the renewed snapshot that is due."""
         after = self._renew_after
-        return after is not None and self._state.log.last.index <= max(after, self._stored_index)
+        if after is None or self._is_directory_gone:
+            return False
+        return self._state.log.last.index <= max(after, self._stored_index)
+
+    @property
+    def _is_directory_gone(self) -> bool:
+        """Such a member begins no write of its own: a log write would end it, and the state in its memory."""
+        return self.loss is not None and self.loss.is_directory_gone
 
     # -- starting a job -----------------------------------------------------------------------------------------------
 
@@ -207,7 +214,9 @@ class SnapshotManager:
 
     def want(self, number: int, index: LogIndex) -> None:
         """Request a snapshot up to at least `index`, however small the log. Calls `save_ended`, now or later."""
-        if index <= self._stored_index:
+        if self.loss is not None and self._is_directory_gone:
+            self._ports.save_ended(number, NotSaved(why=self.loss.why))
+        elif index <= self._stored_index:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
             self._wanted[number] = index
@@ -227,6 +236,8 @@ class SnapshotManager:
         if job is not None:
             if (why := job.supervise(now_ms)) is not None:
                 self._give_up(job, why, now_ms)
+        elif self.loss is not None and self._is_directory_gone:
+            self._not_saved(self.loss.why)
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's server is away, or states are being compared; ask again")

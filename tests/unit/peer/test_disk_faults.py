@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.errors import DirectoryLocked, LogDamaged, StorageError
+from raft_actors.errors import DirectoryLocked, LogDamaged, OperationError, StorageError
 from raft_actors.peer import disk_faults
 from raft_actors.peer import peer as peer_module
 from raft_actors.peer.daemons import file_check
@@ -229,6 +229,10 @@ def test_an_idle_member_keeps_running_while_its_directory_is_elsewhere(begin: Be
     moved = node.path.rename(tmp_path / "moved")
     next(moved.glob("*.snap")).rename(tmp_path / "snapshot")  # a new one would need a write
     assert peer.check_files().startswith("its data directory was deleted, renamed or replaced")
+    assert not can_send_snapshot(peer)  # a backup tries this first
+    with pytest.raises(OperationError, match="renamed or replaced"):
+        peer.save_snapshot(LONG_S)
+    runtime_of(peer).query(PeerEngine.tick, int(LONG_S * 1000))
     assert peer.status()["lost_files"] == peer.check_files()
     assert (peer.describe()["state"], node.end_reasons) == ("running", [])
     moved.rename(node.path)

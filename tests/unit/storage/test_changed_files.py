@@ -12,10 +12,11 @@ from dataclasses import replace
 from functools import partial
 from itertools import count, product
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
+from raft_actors.core.effects import Truncate
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
 from raft_actors.storage import wal
@@ -332,15 +333,21 @@ class TestTheWholeDirectory:
 
     @pytest.mark.long
     @pytest.mark.parametrize("segment_bytes", [1, 1 << 20])
-    def test_a_crash_while_it_is_made_again_never_leaves_an_empty_member(self, place: Path, segment_bytes: int) -> None:
+    @pytest.mark.parametrize("is_only_emptied", [False, True])
+    def test_a_crash_while_it_is_made_again_never_leaves_an_empty_member(
+        self, place: Path, segment_bytes: int, is_only_emptied: bool
+    ) -> None:
         files, images = WatchedFiles(), []
 
         def keep_image() -> None:
-            if place.parent.exists() and os.listdir(place.parent):
+            if any((place if is_only_emptied else place.parent).glob("*")):
                 images.append(shutil.copytree(place.parent, place.parents[2] / str(len(images))))
 
         with closing(with_entries(open_log(place, files, segment_bytes), 3)) as storage:
-            shutil.rmtree(place.parent)
+            for each in list(place.iterdir()):
+                each.unlink()
+            if not is_only_emptied:
+                shutil.rmtree(place.parent)
             files.before_call = keep_image
             storage.write([append(command(1, 4))])
             files.before_call = lambda: None
@@ -358,6 +365,16 @@ class TestTheWholeDirectory:
             open_log(place)
         cure(str(place))
         open_log(place).close()
+
+    @pytest.mark.linux
+    def test_a_full_disk_has_its_reserve_for_it(self, place: Path) -> None:
+        files = HookedFiles()
+        with closing(with_entries(open_log(place, files), 3)) as storage:
+            storage.measure()
+            shutil.rmtree(place)
+            files.make_directory = Mock(wraps=files.make_directory, side_effect=[OSError(errno.ENOSPC, ""), DEFAULT])
+            storage.write([append(command(1, 4))])
+            assert after_a_crash(place).last.index == 4
 
     def test_an_idle_member_that_cannot_make_it_again_says_so_and_retries(self, place: Path) -> None:
         with closing(with_entries(open_log(place), 3)) as storage:
@@ -389,7 +406,7 @@ class TestTheWholeDirectory:
     def test_a_marker_is_written_again_as_its_member_has_left_it(self, place: Path, change: Change) -> None:
         with closing(with_entries(open_log(place), 3)) as storage:
             for pending_id in ("first", "second"):
-                with storage.watch.changing(COUNTS):
+                with storage.known_files.changing(COUNTS):
                     write_restorable_mark(str(place), pending_id)
                 assert storage.check_files() is None
             change(place / COUNTS)
@@ -467,6 +484,16 @@ class TestEarlierSegments:
                 assert (storage.recovered.last.index, storage.recovered.hard_state) == (index, vote(1, OTHER))
                 assert storage.check_files() is None
                 storage.write([append(command(1, index + 1))])
+
+    def test_a_log_that_was_truncated_since_needs_no_snapshot_beyond_its_end(self, place: Path) -> None:
+        with_entries(open_log(place), 20).close()
+        with closing(open_log(place)) as storage:
+            storage.write([Truncate(from_index=LogIndex(3))])
+            delete(place / FIRST)
+            assert storage.check_files().snapshot_index == storage.check_files().snapshot_index == 2
+            take_snapshot(storage, 1, 2)
+            assert storage.check_files() is None
+            assert after_a_crash(place).last.index == 2
 
     def test_a_complete_copy_is_no_loss_and_an_idle_check_reads_nothing(self, place: Path) -> None:
         with closing(with_entries(open_log(place, segment_bytes=1), 5)) as storage:
