@@ -16,8 +16,7 @@ import inspect
 import logging
 import threading
 from dataclasses import dataclass
-from traceback import walk_stack
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from weakref import ReferenceType, ref
 
@@ -32,15 +31,29 @@ LOST_MAX: Final = 1_000
 
 
 class PermitCaller:
-    """The task or thread that is calling now."""
+    """The task or thread that is calling now. To be created in the method that the user has called."""
 
     def __init__(self) -> None:
         task = current_task()
+        self.is_thread = task is None
         self._runner: ReferenceType[Any] = ref(task or threading.current_thread())
         self._stack: list[tuple[CodeType, int]] = []
         """A thread's functions, outermost first, each with the instruction that it is executing."""
-        if task is None:
-            self._stack = [(frame.f_code, frame.f_lasti) for frame, _ in walk_stack(inspect.currentframe())][::-1]
+        self._frames: list[FrameType] = []
+        """The frames of `_stack`, until `forget_frames`. They tell two calls of one function apart."""
+        frame = inspect.currentframe() if self.is_thread else None
+        for _ in range(2):  # this frame and the method's refer to this object: keeping them would make a cycle
+            frame = frame and frame.f_back
+        while frame is not None:
+            self._stack.append((frame.f_code, frame.f_lasti))
+            self._frames.append(frame)
+            frame = frame.f_back
+        self._stack.reverse()
+        self._frames.reverse()
+
+    def forget_frames(self) -> None:
+        """A frame keeps its local variables alive after its function has returned, and has no weak reference."""
+        self._frames = []
 
     @property
     def has_finished(self) -> bool:
@@ -54,15 +67,19 @@ class PermitCaller:
     def continues(self, earlier: PermitCaller) -> bool:
         """Whether both calls belong to the same piece of work.
 
-        In a task they do. In a thread, one function must have led to both calls, from two different places. A pool or
-        a Ray actor starts all its jobs from one place, so two of its jobs do not pass for one.
+        In a task they do. In a thread, one call of a function must have led to both, from two different places. A pool
+        or a Ray actor starts all its jobs from one place, so two of its jobs do not pass for one. If `earlier` has
+        forgotten its frames, any call of that function counts.
         """
         if not self.shares_runner(earlier):
             return False
-        for (code, place), (earlier_code, earlier_place) in zip(self._stack, earlier._stack, strict=False):
-            if code is not earlier_code or place != earlier_place:
-                return code is earlier_code
-        return not self._stack
+        frames = earlier._frames
+        for depth, ((code, place), (old_code, old_place)) in enumerate(zip(self._stack, earlier._stack, strict=False)):
+            if code is not old_code:
+                return False
+            if place != old_place:
+                return not frames or frames[depth] is self._frames[depth]
+        return not self.is_thread
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -90,9 +107,18 @@ class PermitsByCaller:
         """How many permits could be held at once when the newest was granted."""
 
     def add(self, caller: PermitCaller, permit: P, holders_max: int) -> P:
+        """Records a permit. Its caller keeps its frames only if a late release is to be expected."""
         self._holders_max = holders_max
         self._entries.append(_Entry(caller, permit))
-        if len(self._entries) > holders_max and sum(not each.is_lost for each in self._outstanding()) > holders_max:
+        if not caller.is_thread and len(self._entries) <= holders_max:
+            return permit  # thousands of tasks may hold a semaphore, so avoid a pass over them
+        outstanding = self._outstanding()
+        lost = self._lost_among(outstanding)
+        if not lost:
+            caller.forget_frames()
+        for entry in lost:
+            entry.caller.forget_frames()
+        if len(outstanding) - sum(each.is_lost for each in lost) > holders_max:
             permit._held.renewer.renew_soon()  # the store has revoked one of them, and the renewal finds out which
         return permit
 
@@ -107,8 +133,7 @@ class PermitsByCaller:
     def _choose_for(self, caller: PermitCaller) -> _Entry:
         """Chooses for a caller that has no permit that is certainly its own."""
         outstanding = self._outstanding()
-        # If there are more permits than can be held, the store has revoked some, and this process has yet to learn it.
-        lost = [each for each in outstanding if each.is_lost] or outstanding[: -self._holders_max]
+        lost = self._lost_among(outstanding)
         if 0 < len(lost) < len(outstanding):
             log.warning(
                 "a release of %r may mean a permit that was lost, so the permit that is still held stays held until "
@@ -118,6 +143,10 @@ class PermitsByCaller:
         candidates = lost or outstanding or self._entries
         same_runner = [each for each in candidates if caller.shares_runner(each.caller)]
         return (same_runner or [each for each in candidates if each.caller.has_finished] or candidates)[-1]
+
+    def _lost_among(self, outstanding: list[_Entry]) -> list[_Entry]:
+        # If there are more permits than can be held, the store has revoked some, and this process has yet to learn it.
+        return [each for each in outstanding if each.is_lost] or outstanding[: -self._holders_max]
 
     def _outstanding(self) -> list[_Entry]:
         """Returns the entries that still await a release. A permit that was released through the permit itself, in time

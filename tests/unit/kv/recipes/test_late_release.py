@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -150,6 +151,42 @@ class TestThreads:
             assert held.alive
             pool.apply(release)
         assert contender_count(store) == 0
+
+    @each_kind
+    def test_two_calls_of_one_function_are_two_callers(self, store: kv.Client, lose: Any, make: Any) -> None:
+        lock = make(store)
+
+        def handle(request: str) -> Any:
+            if request == "acquire":
+                return lock.acquire()
+            return lock.release()
+
+        with ThreadPoolExecutor(1) as pool:
+            lose(pool.submit(handle, "acquire").result(LONG_S))
+            held = pool.submit(handle, "acquire").result(LONG_S)
+            pool.submit(handle, "release").result(LONG_S)
+            assert held.alive
+            pool.submit(handle, "release").result(LONG_S)
+        assert contender_count(store) == 0
+
+    def test_local_variables_outlive_their_function_only_while_a_late_release_is_expected(
+        self, store: kv.Client, lose: Any
+    ) -> None:
+        lock = store.lock("x")
+
+        def job() -> tuple[Any, Callable[[], object]]:
+            local = threading.Event()
+            return lock.acquire(), weakref.ref(local)
+
+        first, local = job()
+        assert local() is None
+        lose(first)
+        second, local = job()
+        lose(second)
+        _, last_local = job()
+        assert local() is None
+        lock.release()
+        assert last_local() is None
 
     def test_a_permit_is_remembered_after_its_thread_has_ended(self, store: kv.Client, lose: Any) -> None:
         lock = store.lock("x")
