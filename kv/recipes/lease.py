@@ -297,8 +297,8 @@ class HeldLease:
         """Whether the holder has ended it. Unlike `is_released`, this is also true if it was lost before that."""
         self.asking_task: asyncio.Task[Any] | None = None
         """Until `hand_over`: the task that has asked for the lease. Another task may be acquiring it."""
-        self._holder: tuple[ReferenceType[threading.Thread], ReferenceType[asyncio.Task[Any]] | None] | None = None
-        """The thread and the task that acquired the lease, or None if it has not been handed to a user."""
+        self._holder: tuple[ReferenceType[threading.Thread], list[ReferenceType[asyncio.Task[Any]]]] | None = None
+        """The thread and the tasks that asked for and acquired the lease, or None before a user has it."""
         self._last_client: GroupClient | None = None
         """Sends the release after this lease's client was closed, if other clients of the process keep it open."""
         self.renew_at_s = 0.0
@@ -434,8 +434,8 @@ class HeldLease:
 
     def hand_over(self) -> None:
         """Records that the current thread or task works under the lease from now on. Raises `ClientClosed`."""
-        task, self.asking_task = self.asking_task or current_task(), None
-        self._holder = ref(threading.current_thread()), None if task is None else ref(task)
+        tasks = [ref(task) for task in (self.asking_task, current_task()) if task is not None]  # either may do the work
+        self._holder, self.asking_task = (ref(threading.current_thread()), tasks), None
         # Checked after `_holder` is set: a closing client either sees the holder, or has already set `is_ending`.
         if self.leases.is_ending:
             self._holder = None
@@ -453,14 +453,14 @@ class HeldLease:
         """Whether work may be running under the lease: in a `with` block, or in another running thread or task."""
         if self.is_released or (holder := self._holder) is None:
             return False
-        thread_ref, task_ref = holder
-        thread, task = thread_ref(), None if task_ref is None else task_ref()
+        thread_ref, task_refs = holder
+        thread, tasks = thread_ref(), [task_ref() for task_ref in task_refs]
         if self.is_in_block:
             return True
         if thread is not threading.current_thread():
             return thread is not None and _is_running(thread)
         # The thread that closes the client has acquired the lease itself. Only another of its tasks may be working.
-        return task is not None and not task.done() and task is not current_task()
+        return any(task is not None and not task.done() and task is not current_task() for task in tasks)
 
     def leave_to_holder(self) -> None:
         """Exempts the lease from what a closing client releases."""
@@ -594,7 +594,7 @@ def _is_running(thread: threading.Thread) -> bool:
 
 
 def for_calling_task(make: Callable[[H], T]) -> Callable[[H], T]:
-    """Returns a version of `make` that hands its lease to the task that is calling now.
+    """Returns a version of `make` that also hands its lease to the task that is calling now.
 
     `asyncio.gather`, `shield`, and `wait_for` before Python 3.12 acquire in another task, which ends at once. A closing
     client would conclude that no work runs under the lease.

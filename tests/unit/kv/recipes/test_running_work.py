@@ -113,10 +113,10 @@ def test_a_living_thread_keeps_its_lease(store: kv.Client, other: kv.Client, acq
     until(lambda: contender_count(other) == 0)
 
 
-@pytest.mark.parametrize("how", ["plainly", "for a block", "through another task"])
+@pytest.mark.parametrize("how", ["plainly", "for a block", "through another task", "from another task's call"])
 def test_a_living_task_keeps_its_lease(store: kv.Client, other: kv.Client, acquire: Any, how: str) -> None:
-    async def work(began: asyncio.Event, closed: asyncio.Event) -> None:
-        acquiring = acquire(store.aio)
+    async def work(began: asyncio.Event, closed: asyncio.Event, given: Any) -> None:
+        acquiring = given or acquire(store.aio)
         held = await (asyncio.shield(acquiring) if how == "through another task" else acquiring)
         began.set()
         if how == "for a block":
@@ -129,7 +129,8 @@ def test_a_living_task_keeps_its_lease(store: kv.Client, other: kv.Client, acqui
 
     async def main() -> None:
         began, closed = asyncio.Event(), asyncio.Event()
-        working = asyncio.create_task(work(began, closed))
+        given = acquire(store.aio) if how == "from another task's call" else None
+        working = asyncio.create_task(work(began, closed, given))
         await began.wait()
         store.close()
         assert other._calls.submit(other._requests.contenders("", None)).result(LONG_S)  # the task has not run
