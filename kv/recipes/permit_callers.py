@@ -31,7 +31,7 @@ LOST_MAX: Final = 1_000
 
 
 class PermitCaller:
-    """The task or thread that is calling now. To be created in the method that the user has called."""
+    """The task or thread that is calling now. A thread creates it in the method that the user has called."""
 
     def __init__(self) -> None:
         task = current_task()
@@ -85,7 +85,13 @@ class PermitCaller:
 @dataclass(frozen=True, slots=True, eq=False)
 class _Entry:
     caller: PermitCaller
+    receiver: PermitCaller | None
+    """The task in which the permit was granted, if any."""
     permit: BaseLease
+
+    def belongs_to(self, caller: PermitCaller) -> bool:
+        """A task may also await an `acquire()` that another has called, and then the permit belongs to both."""
+        return caller.continues(self.caller) or (self.receiver is not None and caller.continues(self.receiver))
 
     @property
     def is_lost(self) -> bool:
@@ -109,7 +115,7 @@ class PermitsByCaller:
     def add(self, caller: PermitCaller, permit: P, holders_max: int) -> P:
         """Records a permit. Its caller keeps its frames only if a late release is to be expected."""
         self._holders_max = holders_max
-        self._entries.append(_Entry(caller, permit))
+        self._entries.append(_Entry(caller, PermitCaller() if current_task() else None, permit))
         if not caller.is_thread and len(self._entries) <= holders_max:
             return permit  # thousands of tasks may hold a semaphore, so avoid a pass over them
         outstanding = self._outstanding()
@@ -125,7 +131,7 @@ class PermitsByCaller:
     def take(self, caller: PermitCaller) -> Any:
         """Removes and returns the permit that the caller's release means. Raises `IndexError` if there is none."""
         with self._lock:
-            own = [each for each in self._entries.copy() if caller.continues(each.caller)]
+            own = [each for each in self._entries.copy() if each.belongs_to(caller)]
             entry = own[-1] if own else self._choose_for(caller)
             self._entries.remove(entry)
             return entry.permit

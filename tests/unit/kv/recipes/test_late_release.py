@@ -107,6 +107,20 @@ class TestTasks:
         is_alive = self.run(lock, lose, lambda: CALLS[call](getattr(lock, method)), CALLS[call], first=first)
         assert (is_alive, contender_count(store), caplog.text) == (first == "A", 0, "")
 
+    def test_a_task_that_has_awaited_another_tasks_call_releases_that_permit(self, store: kv.Client) -> None:
+        semaphore = store.aio.semaphore("x", permits=2)
+
+        async def work(acquiring: Any) -> tuple[bool, bool]:
+            own = await acquiring
+            other = await asyncio.create_task(awaiting(semaphore.acquire))
+            await semaphore.release()
+            return own.alive, other.alive
+
+        async def main() -> tuple[bool, bool]:
+            return await asyncio.create_task(work(semaphore.acquire()))
+
+        assert asyncio.run(main()) == (False, True)
+
     def test_a_late_end_of_a_block_in_another_task_spares_the_new_holder(self, store: kv.Client, lose: Any) -> None:
         async def main() -> None:
             lock = store.aio.lock("x")
