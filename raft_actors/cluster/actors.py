@@ -271,11 +271,19 @@ class Crashes:
         """The names of the actors that may have failed."""
         return sorted({*self._restarts, *self._not_created})
 
-    def of(self, name: str) -> str | None:
-        """Returns the actor's failure as a phrase such as "keeps exiting: ...", or None if the actor has not failed."""
+    def forget(self, name: str) -> None:
+        """Forgets why a killed actor could not be created. The next actor of this name may be on another node."""
+        self._first_calls.pop(name, None)
+        self._not_created.pop(name, None)
+
+    def of(self, name: str, *, since_creation: bool = False) -> str | None:
+        """Returns the actor's failure as a phrase such as "keeps exiting: ...", or None if the actor has not failed.
+
+        Only recent restarts count, unless `since_creation` is set.
+        """
         counts = self._restarts.get(name, {0: 0.0})
         # For example, the restart counts 4, 5 and 7 within `CRASHES_WITHIN_S` mean three recent restarts.
-        if max(counts) - min(counts) >= REPEATS_MIN:
+        if max(counts) - (0 if since_creation else min(counts)) >= REPEATS_MIN:
             return f"keeps exiting: see the log of the actor {name} in Ray's logs on its node"
         return self._not_created.get(name)
 
@@ -345,6 +353,19 @@ class Actors:
             for name, each in members.items()
             if each is not None and (why := self.crashes.of(name))
         }
+
+    def server_failures(self, members: Collection[MemberId]) -> dict[MemberId, str | None]:
+        """For new members: how each server keeps failing, or None if it does not. Omits a server that is silent.
+
+        All restarts count, because a restore may run for a minute each time before it exhausts the memory.
+        """
+        names = {each: server_name(self._options.group, each) for each in members}
+        rows = answers_of({each: begin_named(name, "status") for each, name in names.items()}, STATUS_TIMEOUT_S)
+        failures: dict[MemberId, str | None] = {each: row["failure"] for each, row in rows.items() if row is not None}
+        for each, name in names.items():
+            if why := self.crashes.of(name, since_creation=True):
+                failures[each] = f"its server {memory_kill(name) or why}"
+        return failures
 
     def state(self, member_id: MemberId) -> ActorState | None:
         """Returns Ray's current state of the member's peer actor, or None if the member has no peer."""
@@ -453,6 +474,7 @@ class Actors:
         if pair is None:
             return
         _end_all(pair.misplaced)
+        self.crashes.forget(server_name(self._options.group, member_id))
         if pair.server is not None:
             ray.kill(pair.server, no_restart=True)
         if pair.peer is not None:

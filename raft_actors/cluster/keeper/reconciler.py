@@ -53,6 +53,7 @@ from raft_actors.cluster.annotations import Annotations, BadDisk
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import bad_disks, plan, repairs
 from raft_actors.cluster.keeper.demand import MachineDemand
+from raft_actors.cluster.keeper.failed_targets import FailedTarget, FailedTargets
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
@@ -130,6 +131,7 @@ class Reconciler:
         """The members that had been silent for too long at the last check. A member is replaced for its silence only if
         two checks in a row agree, because a leader that has stalled briefly sees all members as silent."""
         self._suspects = bad_disks.Suspects(ports.actors)
+        self._failed_targets = FailedTargets(ports.actors)
         self._quarantined: BadDisk | None = None
         """The last bad directory whose quarantine has begun. Each further attempt might hang on its disk too."""
         self._reports: dict[str, tuple[NodeReport, float]] = {}
@@ -177,6 +179,7 @@ class Reconciler:
         """
         self._options = options
         self._suspects.begin_check()
+        self._failed_targets.begin_check()
         self._nodes = self._ports.nodes.live()  # the check began seconds ago, and a drain's deadline is nearer now
         sites = {member_id: self._site(member_id, descriptions) for member_id in self._actors.members}
         seen = {
@@ -202,7 +205,11 @@ class Reconciler:
                 for member in view.members
             }
             disks = self._suspects.judge(options, view, descriptions)
-            decision = self._decide(view, {**sites, **member_sites}, disks, spread_before_recovery)
+            failed = self._failed_targets.update(view, descriptions, ready)
+            decision = self._decide(view, {**sites, **member_sites}, disks, failed, spread_before_recovery)
+            for member_id in decision.recalled:
+                if seen[member_id].state is not PeerState.UNINITIALISED:  # otherwise it has just started after all
+                    seen[member_id] = replace(seen[member_id], in_the_way=True)
             steps = plan.next_steps(
                 view, seen, promotion_lag_max=lag_max, lost_before=self._lost, unready=decision.unready
             )
@@ -221,6 +228,7 @@ class Reconciler:
         view: Membership,
         sites: Mapping[MemberId, repairs.Site],
         disks: bad_disks.DueDisks,
+        failed_targets: Sequence[FailedTarget],
         spread_before_recovery: int,
     ) -> repairs.RepairPlan:
         """Asks repairs.py for the next repair. Surveys the nodes first, but only if a node has to be chosen."""
@@ -234,6 +242,7 @@ class Reconciler:
             lost_before=self._lost,
             spread_before_recovery=spread_before_recovery,
             disks=disks,
+            failed_targets=failed_targets,
             wall_s=self._ports.clock.wall_s(),
         )
         if repairs.needs_survey(situation):

@@ -21,6 +21,7 @@ doomed, and have answered the leader within the last second. The repairs are, mo
     a voter is draining, and a successor has a node    begin a move
     a voter's disk is bad (bad_disks.py)               begin a move if the voter runs; else empty the slot
     a learner is doomed, or a voter is lost            empty the slot
+    a target cannot serve, and another node may        empty the slot (failed_targets.py)
     members share a machine, and a machine is free     begin a move, to restore the spread
 
 The *spread* is the number of machines that the members are on. `target_spread` in the log is the spread to restore. It
@@ -35,6 +36,7 @@ The rules here protect against the *next* failure:
 - A draining voter that the majority needs keeps running while a successor may still find a node.
 - The target of a move votes only once it is *ready*: its server has restored the state, and can serve clients. The
   exceptions are a source that serves no more, a voter that is silent, and a drain with less than 30 s left.
+- A target that cannot serve still holds the data. It makes way only while there is time to copy the data again.
 - Members come to share a machine only if a drain would otherwise take the majority. Before its first repair, the keeper
   records in the log over how many machines the members are spread, and it restores that spread when it can.
 - In a group without an archive, no member moves from a persistent disk to a disk that is lost with its container.
@@ -55,6 +57,7 @@ from typing import Final, Literal, TypeAlias
 from raft_actors.cluster import placement
 from raft_actors.cluster.annotations import Annotations, BadDisk, DiskRepairs
 from raft_actors.cluster.keeper import bad_disks, plan
+from raft_actors.cluster.keeper.failed_targets import FailedTarget
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.core.configuration import majority
@@ -132,6 +135,8 @@ class Situation:
     """The spread that the group had before it lost its majority and was recovered; 0 if it was not recovered. It is
     passed here because a recovery begins a new log, which has no `target_spread`."""
     disks: bad_disks.DueDisks = field(default_factory=bad_disks.DueDisks)
+    failed_targets: Sequence[FailedTarget] = ()
+    """The present and earlier targets of the moves in progress whose servers have kept failing, oldest first."""
     wall_s: float = 0.0
     """Seconds since 1970."""
 
@@ -170,6 +175,8 @@ class RepairPlan:
     """The directories of the members that are due to be replaced."""
     unready: frozenset[MemberId] = frozenset()
     """The targets of moves that stay learners for now, because their sources serve clients and they cannot yet."""
+    recalled: frozenset[MemberId] = frozenset()
+    """The targets that have not started in time, and must return to a node on which an earlier target got the data."""
     delays: Sequence[str] = ()
     """For the status: what keeps a move or a drain waiting, apart from a `shortage`."""
     shortage: MachineShortage | None = None
@@ -230,7 +237,8 @@ class _Planner:
         if next(self._shrink(), None) is not None:  # a survey may take longer than the drain
             return False
         is_crowded = (self._spread() < self._target_spread() or self._lacks_a_machine()) and self._has_free_machine()
-        return bool(self._unfilled() or self._lost or self._unmoved() or self._due or is_crowded)
+        may_relocate = any(self._may_retry(move) or self._may_recall(move) for move in self._view.moves)
+        return bool(self._unfilled() or self._lost or self._unmoved() or self._due or is_crowded or may_relocate)
 
     def decision(self) -> RepairPlan:
         self._choose_homes()
@@ -246,6 +254,7 @@ class _Planner:
             leaving=frozenset(member.member_id for member in self._draining if self._must_leave(member.member_id)),
             lost=frozenset(member.directory_id for member in self._lost if member.directory_id is not None),
             unready=frozenset(move.target for move in waiting),
+            recalled=frozenset(move.target for move in self._view.moves if self._must_return(move)),
             delays=[*self._delays_by_servers(waiting), *self._delays_by_probes()],
             shortage=self._shortage(),
             remaining_voters=frozenset(
@@ -259,7 +268,7 @@ class _Planner:
         """Yields every repair that is possible now. The caller takes only the first."""
         yield from self._finish_moves()
         urgent = chain(self._shrink(), self._cancel_moves(), self._move_off_draining_nodes())
-        for repair in chain(urgent, self._repair_disks(), self._replace()):
+        for repair in chain(urgent, self._repair_disks(), self._replace(), self._retry_moves()):
             if self._annotations.target_spread == 0:  # record the spread before the first repair can reduce it
                 yield self._record(f"the members are spread over {self._spread()} machines", self._spread())
             yield repair
@@ -361,6 +370,14 @@ class _Planner:
                 reason = f"{why}it has not answered for {(member.silent_ms or 0) / 1000:.0f} s"
                 yield from self._removal("replace", member, reason, keep_slot=True)
 
+    def _retry_moves(self) -> Iterator[Repair]:
+        """Empties the slot of a target that cannot serve, if the move has a node left to try."""
+        for move in filter(self._may_retry, self._view.moves):
+            failed = self._failure_of(move.target)
+            if failed is not None and self._home_among(move.source, self._untried_nodes()) is not None:
+                reason = f"it cannot serve on {failed.address} ({failed.error}), and another node may"
+                yield from self._removal("replace", self._members[move.target], reason, keep_slot=True)
+
     def _restore_spread(self) -> Iterator[Repair]:
         """Once all members are staying voters, moves members off shared machines until the target spread is reached."""
         if len(self._staying) < len(self._view.members) or self._view.moves or self._bad_disk:
@@ -377,11 +394,10 @@ class _Planner:
         for member in sorted(
             self._voters, key=lambda member: (member.member_id == self._view.leader, -member.member_id)
         ):
-            if self._shares_its_machine(member.member_id) and self._spread_home(member.member_id) is not None:
-                address = self._site(member.member_id).address
-                yield self._move(
-                    "spread", member.member_id, f"it shares the machine {address}, and another one is free"
-                )
+            source = member.member_id
+            if self._shares_its_machine(source) and self._spread_home(source, self._suitable(source)) is not None:
+                address = self._site(source).address
+                yield self._move("spread", source, f"it shares the machine {address}, and another one is free")
 
     def _move(self, kind: RepairKind, source: MemberId, reason: str) -> Repair:
         taken = {*self._members, *self._situation.sites}
@@ -477,8 +493,58 @@ class _Planner:
 
     def _delays_by_servers(self, waiting: Sequence[Move]) -> Iterator[str]:
         for source, target in waiting:
+            if (failed := self._failure_of(target)) is not None:
+                yield (
+                    f"member {target} cannot take over from member {source} on {failed.address} ({failed.error}): fix "
+                    "the cause there, or add a node"
+                )
+                continue
             if self._site(target).is_running:
                 yield f"member {target} takes over from member {source} as soon as its server has restored the state"
+            for earlier in self._failures_of_move(target)[-1:]:
+                yield f"an earlier member {target} could not serve on {earlier.address} ({earlier.error})"
+
+    # -- targets that cannot serve ------------------------------------------------------------------------------------
+
+    def _failures_of_move(self, target: MemberId) -> list[FailedTarget]:
+        return [each for each in self._situation.failed_targets if each.member_id == target]
+
+    def _failure_of(self, target: MemberId) -> FailedTarget | None:
+        """Returns the failure of the slot's present member, unless that member votes or has become ready."""
+        member = self._members[target]
+        failures = () if member.voter or self._site(target).is_ready else self._failures_of_move(target)
+        return next((each for each in failures if each.directory_id == member.directory_id), None)
+
+    def _is_last_try(self, target: MemberId) -> bool:
+        """Whether a target of this move has failed, and a drain leaves time to copy the data only once more."""
+        stops_in_s = min((self._stops_in_s(member.member_id) for member in self._draining), default=math.inf)
+        return any(stops_in_s <= LAUNCH_S + each.took_s for each in self._failures_of_move(target))
+
+    def _may_retry(self, move: Move) -> bool:
+        is_failing = self._failure_of(move.target) is not None
+        return is_failing and self._awaits_server(move) and not self._is_last_try(move.target)
+
+    def _may_recall(self, move: Move) -> bool:
+        is_starting = self._members[move.target].directory_id is None and move.target not in self._unfilled()
+        return is_starting and self._is_last_try(move.target)
+
+    def _must_return(self, move: Move) -> bool:
+        """Whether the target is starting on an untried node, where it may never start, and time has run out."""
+        proven, node = self._proven_nodes(move.target), self._site(move.target).node
+        is_elsewhere = self._may_recall(move) and node is not None and node.node_id not in proven
+        return is_elsewhere and self._home_among(move.source, proven) is not None
+
+    def _working_nodes(self) -> set[str]:
+        failures = self._situation.failures
+        return {node.node_id for node in self._situation.nodes if failures.get(node.node_id, 0) < FAILURES_MAX}
+
+    def _untried_nodes(self) -> set[str]:
+        """Returns the ids of the nodes on which a target may serve, as far as the keeper knows."""
+        return self._working_nodes() - {each.node_id for each in self._situation.failed_targets}
+
+    def _proven_nodes(self, target: MemberId) -> set[str]:
+        """Returns the ids of the nodes on which a target of this move has got the data, although it could not serve."""
+        return self._working_nodes() & {each.node_id for each in self._failures_of_move(target)}
 
     # -- choosing nodes -----------------------------------------------------------------------------------------------
 
@@ -499,11 +565,21 @@ class _Planner:
 
     def _successor_home(self, source: MemberId) -> RayNode | None:
         """Returns the node for the member that will take over from `source`, or None if no node fits."""
+        choices: list[Collection[str] | None] = [None]
+        if (target := self._targets.get(source)) is not None and self._failures_of_move(target):
+            proven = self._proven_nodes(target)
+            choices = [proven, None] if self._is_last_try(target) else [self._untried_nodes(), proven, None]
+        return next(filter(None, (self._home_among(source, node_ids) for node_ids in choices)), None)
+
+    def _home_among(self, source: MemberId, node_ids: Collection[str] | None) -> RayNode | None:
+        """Like `_successor_home`, among these nodes. None stands for all nodes."""
+        reports = [each for each in self._suitable(source) if node_ids is None or each.node.node_id in node_ids]
         if self._may_move and self._is_doomed(source):
-            return self._best_node(source, self._suitable(source), may_share=self._would_lose_majority())
+            return self._best_node(source, reports, may_share=self._would_lose_majority())
         if (disk := self._bad_disk_of(source)) is not None:
-            return self._disk_home(disk)
-        return self._spread_home(source)
+            node = self._disk_home(disk)
+            return node if node_ids is None or (node is not None and node.node_id in node_ids) else None
+        return self._spread_home(source, reports)
 
     def _disk_home(self, disk: BadDisk) -> RayNode | None:
         """Returns the node for the replacement of a member with a bad disk: on a machine without a member, or else on
@@ -520,10 +596,10 @@ class _Planner:
         free_node = self._best_node(member_id, elsewhere, may_share=False, occupied=others)
         return free_node or self._best_node(member_id, own, may_share=True, occupied=others)
 
-    def _spread_home(self, source: MemberId) -> RayNode | None:
+    def _spread_home(self, source: MemberId, suitable: Sequence[NodeReport]) -> RayNode | None:
         """Returns a node on a free machine for a member that moves only to restore the spread, or None."""
         failures = self._situation.failures
-        reports = [each for each in self._suitable(source) if failures.get(each.node.node_id, 0) < FAILURES_MAX]
+        reports = [each for each in suitable if failures.get(each.node.node_id, 0) < FAILURES_MAX]
         reports = [each for each in reports if each.node.address != self._site(source).address]
         others = self._occupied(without=source)  # the source is about to leave its zone
         return self._best_node(source, reports, may_share=False, occupied=others) if self._may_move else None
@@ -769,7 +845,8 @@ class _Planner:
             if member_id in self._targets.values():
                 continue
             if member.voter:
-                outcomes.append(member in self._staying or self._has_successor(member_id))
+                is_failing = member_id in self._targets and self._failure_of(self._targets[member_id]) is not None
+                outcomes.append(member in self._staying or (self._has_successor(member_id) and not is_failing))
             elif self._is_placed(member_id):
                 outcomes.append(True)
         return any(member in self._answering for member in self._draining) and sum(outcomes) < majority(len(outcomes))

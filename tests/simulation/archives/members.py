@@ -165,6 +165,9 @@ class MemberProcess:
                 return transfer.answer
         return None
 
+    def server_failure(self) -> None:
+        """No server fails in these worlds."""
+
     def prepare_to_leave(self) -> None:
         """Like the product's peer, an uploading member takes up to `DRAIN_S` to upload what is committed."""
         engine = self.group and self.group.peers[self.member_id].running()

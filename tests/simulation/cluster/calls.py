@@ -39,7 +39,7 @@ QUESTIONS: Final = RECORD_READS | _calls(
 )
 """Calls that change nothing, and on whose answers the keeper decides. A world may inject a fault before each."""
 UNOBSERVED: Final = _calls(
-    actors="are_complete crashed state",
+    actors="are_complete crashed server_failures state",
     nodes="live draining own_id is_pending",
     records="read_rollbacks",  # answers a caller; no check reads this record
     restorers="about_this_cluster wait result wait_for_probe probe_failure",

@@ -275,6 +275,10 @@ class SimulatedActors(_Port):
     def crashed(self, part: str) -> dict[MemberId, str]:
         return {}
 
+    def server_failures(self, members: Collection[MemberId]) -> dict[MemberId, str | None]:
+        asked = (actor for actor in map(self._ray.actors.get, members) if actor and not self._ray.is_call_late())
+        return {actor.member_id: actor.peer.server_failure() for actor in asked if actor.peer and actor.answers}
+
     def state(self, member_id: MemberId) -> ActorState | None:
         return None if (actor := self.peers.get(member_id)) is None else actor.state
 

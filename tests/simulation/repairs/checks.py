@@ -77,7 +77,7 @@ class Checks:
                 if member.voter:
                     self._before_removing_voter(self._directory(member), before, after)
                 else:
-                    self._before_removing_learner(self._directory(member), before)
+                    self._before_removing_learner(self._directory(member), before, after)
             case _:
                 pass
 
@@ -91,6 +91,10 @@ class Checks:
         source = next((move.source for move in before.moves if move.target == directory.member_id), None)
         if source is None or self._ready_s(directory) <= self._world.now_s:
             return
+        is_failing = self._ray.actors[directory.member_id].peer.server_failure() if self._is_open(directory) else None
+        if is_failing:
+            self._world.counts["a target that cannot serve votes"] += 1
+            require(not self._world.must_find_a_server, f"member {directory.member_id} votes, but another could serve")
         voters = [self._directory(member) for member in before.voters()]
         has_time = all(self._left_s(each) > LAUNCH_S for each in voters)
         is_whole = all(self._silent_s(each) < 0 and each.machine.disk_fault_s[0] == math.inf for each in voters)
@@ -99,10 +103,17 @@ class Checks:
         is_early = has_time and is_whole and serves
         require(not is_early, f"member {directory.member_id} takes over from member {source} before it is ready")
 
-    def _before_removing_learner(self, directory: Directory, before: Configuration) -> None:
-        is_target = any(move.target == directory.member_id for move in before.moves)
+    def _before_removing_learner(self, directory: Directory, before: Configuration, after: Configuration) -> None:
         is_silent = directory.log is None or self._silent_s(directory) >= LEARNER_S
-        require(is_target or is_silent or self._is_doomed(directory), "a healthy learner is removed")
+        if is_silent or self._is_doomed(directory):
+            return
+        require(any(move.target == directory.member_id for move in before.moves), "a healthy learner is removed")
+        if after.moves == before.moves:  # the move goes on, with another target
+            self._world.counts["a target that cannot serve is replaced"] += 1
+            require(directory.machine.restore_fault_s[0] < math.inf, "a target is replaced, although it is only slow")
+            left_s = min(self._left_s(self._directory(member)) for member in before.voters())
+            is_known = all(self._directory(member).machine.drain_s[0] < self.listed_s for member in before.voters())
+            require(left_s > NEAR_S or not is_known, "a target that has the data is replaced just before the deadline")
 
     def _before_removing_voter(self, directory: Directory, before: Configuration, after: Configuration) -> None:
         options, name = self._world.options, f"member {directory.member_id}"
@@ -248,8 +259,11 @@ class Checks:
         return directory.machine.drain_s[1] - self._world.now_s
 
     def _ready_s(self, directory: Directory) -> float:
+        return float(self._ray.actors[directory.member_id].peer.ready_s) if self._is_open(directory) else math.inf
+
+    def _is_open(self, directory: Directory) -> bool:
         actor = self._ray.actors.get(directory.member_id)
-        return float(actor.peer.ready_s) if actor and directory_of(actor) is directory else math.inf
+        return actor is not None and directory_of(actor) is directory
 
     def _silent_s(self, directory: Directory) -> float:
         """The length of the member's last outage, or -1 if the member has been running during the whole check."""

@@ -12,6 +12,7 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper.repairs import LAUNCH_S, LEAVE_S
 from raft_actors.core.types import MemberId
 from tests.simulation.cluster.model.group import Group
+from tests.simulation.cluster.model.workload import RESTORE_ERROR
 from tests.simulation.cluster.model.world import WITH_ARCHIVE
 from tests.simulation.cluster.ray import Machine
 from tests.simulation.repairs.scenario import ZONE, Scenario
@@ -235,3 +236,104 @@ class TestTheTargetOfAMove:
                 machine.fails_probe = True  # so no move begins
             world.ray.drain(leader.machine, 110)
             assert RESTORE_S <= seconds_until(world, lambda: group_of(world).leader is not leader) < RESTORE_S + 8
+
+
+def add_failing(world: Scenario) -> Machine:
+    """Adds a worker on which no server can restore."""
+    return world.ray.add(restore_fault_s=(0, math.inf))
+
+
+def drain_onto_failing_node(world: Scenario, notice_s: float) -> Machine:
+    """Drains one worker, whose member's only choice is a node on which it cannot serve. Returns that node."""
+    world.ray.machines[0].fails_probe = True
+    failing = add_failing(world)
+    world.ray.drain(world.workers[0], notice_s)
+    assert world.wait(10, lambda: any(each.machine is failing for each in world.ray.actors.values()))
+    return failing
+
+
+def shows_the_error(world: Scenario) -> bool:
+    return RESTORE_ERROR in str(world.progress["demand"])
+
+
+class TestATargetThatCannotServe:
+    @each_size
+    @pytest.mark.parametrize("notice_s", [110, math.inf])
+    def test_another_node_is_tried_and_the_status_keeps_the_error(self, members: int, notice_s: float) -> None:
+        @on_workers(members).play
+        def _(world: Scenario) -> None:
+            world.model.slow_down_restores(10)
+            failing, free = drain_onto_failing_node(world, notice_s), world.ray.add()
+            assert world.wait(15, lambda: free.disk and shows_the_error(world))
+            assert failing.address in str(world.progress["demand"])
+            assert world.wait(25, lambda: free in world.homes())
+            assert world.wait(10, lambda: world.progress["demand"] is None)
+
+    @pytest.mark.parametrize("advice", ["fix the cause there", "add a node"])
+    def test_without_another_node_the_status_says_what_to_do(self, advice: str) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            failing = drain_onto_failing_node(world, math.inf)
+            world.wait(60)
+            assert shows_the_error(world)
+            assert advice in str(world.progress["demand"])
+            if advice == "add a node":
+                world.ray.add()
+            else:
+                failing.restore_fault_s = 0, world.now_s
+            assert world.wait(15, lambda: has_majority_moved(world))
+
+    def test_a_slow_restore_is_no_failure(self) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            begin_move(world, math.inf, restore_s=100)
+            world.ray.add()
+            assert world.wait(110, lambda: has_moved(world))
+            assert len(world.model.directories) == 2
+
+    def test_if_no_node_can_serve_each_is_tried_once_and_the_data_is_saved(self) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            drain_onto_failing_node(world, 110)
+            for _ in range(2):
+                add_failing(world)
+            assert world.wait(110 - LAUNCH_S, lambda: has_majority_moved(world))
+            assert len(world.model.directories) == 4
+
+    @pytest.mark.parametrize("joins_after_s", [0, 40, 65])
+    def test_the_data_is_saved_if_no_member_starts_on_the_other_nodes(self, joins_after_s: float) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            failing = drain_onto_failing_node(world, 110)
+            world.wait(joins_after_s)
+            for _ in range(3):
+                world.ray.add(is_broken=True)
+            assert world.wait(110, lambda: world.homes() == [failing])
+
+    def test_it_stays_if_the_data_could_not_be_copied_again_in_time(self) -> None:
+        @on_workers(1).play
+        def _(world: Scenario) -> None:
+            group_of(world).catch_up_s = 60
+            failing = drain_onto_failing_node(world, 110)
+            world.ray.add()
+            assert world.wait(110, lambda: world.homes() == [failing])
+
+    def test_members_share_a_machine_rather_than_lose_the_majority(self) -> None:
+        @on_workers(3).play
+        def _(world: Scenario) -> None:
+            for _ in range(2):
+                add_failing(world)
+            drain_workers(world, math.inf)
+            world.wait(60)
+            group = group_of(world)
+            machines = [group.directories[each.directory_id].machine for each in group.committed.configuration.voters()]
+            assert machines.count(world.ray.machines[0]) == 2
+
+    def test_a_rebalance_tries_another_node_too(self) -> None:
+        @Scenario("a").play
+        def _(world: Scenario) -> None:
+            add_failing(world)
+            group_of(world).annotate(Annotations(target_spread=2))
+            assert world.wait(20, lambda: shows_the_error(world))
+            free = world.ray.add()
+            assert world.wait(20, lambda: free in world.homes())

@@ -20,6 +20,7 @@ MUST_BE_SEEN = {
     *("drain", "kill", "pause", "user", "rebalance", "quarantine", "whole again", "the majority is lost"),
     *("demand", "a machine is launched", "probes fail", "a request"),
     *("a needed voter leaves", "a target votes before it is ready"),
+    *("a target that cannot serve is replaced", "a target that cannot serve votes"),
     "the loss of a minority",
     "a drain of the majority with a long notice",
     "a drain of the majority with a short notice",

@@ -53,6 +53,8 @@ class World(ModelWorld):
         rng, self._drains_with_archive = self.rng, drains_with_archive
         self._details = random.Random(seed)
         """Draws what only some drains meet, so that these draws do not change the seed's incidents."""
+        self._restore_faults = random.Random(f"restore faults {seed}")
+        """Likewise for the nodes on which no server can restore."""
         size = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
         labels = tuple({"slot": str(number)} for number in range(size)) if rng.random() < 0.12 else None
         self.options = options_of(
@@ -86,6 +88,8 @@ class World(ModelWorld):
         self.joined_s: dict[str, float] = {}
         self.changed_s = -math.inf
         """When a user last changed the members."""
+        self.must_find_a_server = False
+        """Whether a drain leaves the time, and a free node, to replace a target that cannot serve."""
         self.probes = 0
         self._committed = self.group.committed
         self._promise: str | None = None
@@ -186,6 +190,7 @@ class World(ModelWorld):
             notice_s = rng.choice((3.0, 9.0, 9.0, 15.0, 30.0, 30.0, math.inf))
             notice_s = self._details.choice((notice_s, notice_s, 110.0))
             self._hinder_drain(victims, notice_s)
+            self._break_restores(victims, notice_s)
             self._expect_survival(victims, notice_s)
             for machine in victims:
                 ray.drain(machine, notice_s)
@@ -207,6 +212,7 @@ class World(ModelWorld):
             self._change_as_user()
         elif kind == "rebalance":
             self._rebalance()
+            self._break_restores([], math.inf)
 
     def _hinder_drain(self, victims: list[Machine], notice_s: float) -> None:
         """For some seconds, all other nodes fail their probes, or a user's request for a victim is still in force."""
@@ -220,6 +226,27 @@ class World(ModelWorld):
             for member in (each for each in self._members() if each.machine in victims):
                 self.ray.keeper.fill(member.member_id, member.machine.address)
 
+    def _break_restores(self, victims: list[Machine], notice_s: float) -> None:
+        """Servers cannot restore on some of the free machines, or on all of them, for a moment or for minutes."""
+        rng, used = self._restore_faults, self._machines()
+        if notice_s <= 30 or rng.random() < 0.4:
+            return
+        for _ in range(rng.randint(0, 2) if self.options.placement is None else 0):
+            self.ray.add(is_persistent=True, is_broken=self._is_rough and rng.random() < 0.3)
+        free = [each for each in self.ray.listed if each not in used]
+        for machine in rng.sample(free, min(len(free), rng.choice((1, 2, 2, 9)))):
+            self.trace(f"no server can restore on {machine.address}")
+            machine.restore_fault_s = self.now_s, self.now_s + rng.choice((10.0, 150.0, 150.0))
+        has_home = any(each.answers and each.is_persistent and not self._fails_restores(each) for each in free)
+        self.must_find_a_server = has_home and len(victims) == 1 and not self._is_rough and self._is_undisturbed()
+
+    def _fails_restores(self, machine: Machine) -> bool:
+        failing_s, fixed_s = machine.restore_fault_s
+        return failing_s <= self.now_s < fixed_s
+
+    def _is_undisturbed(self) -> bool:
+        return self._accident is None and self.crash_at is None and not self.ray.late_rate
+
     def _expect_survival(self, victims: list[Machine], notice_s: float) -> None:
         """Restates what the documents promise for a whole group."""
         if self._is_rough:
@@ -230,7 +257,11 @@ class World(ModelWorld):
         homes = [each for each in self.ray.listed if each.answers and each not in victims]
         homes = [each for each in homes if each.is_persistent or not needs_disk]
         can_move = self.options.placement is None and bool(homes)
-        is_undisturbed = self._accident is None and self.crash_at is None and not self.ray.late_rate
+        if notice_s == math.inf and any(map(self._fails_restores, self.ray.listed)):
+            # The keeper waits for a server, and does not know that the node stops after `DRAIN_S_MAX`.
+            serving = [each for each in homes if not self._fails_restores(each)]
+            can_move = can_move and bool(serving) and self.model.restore_s < 100
+        is_undisturbed = self._is_undisturbed()
         can_shrink = can_move and any(each in homes for each in staying)
         if 2 * len(staying) > len(members):
             self._promise = "the loss of a minority"
@@ -335,7 +366,7 @@ class World(ModelWorld):
                 self.is_start_waiting = True
             require(self.now_s < end_s, "the group does not become whole", f"{ray.keeper and ray.keeper.progress()}")
         self.counts["whole again after a recovery"] += self.is_recovered
-        self._promise, self._accident = None, None
+        self._promise, self._accident, self.must_find_a_server = None, None, False
         self.size, self.spread = len(self._members()), len(self._machines())
         self.has_user_changes = self.is_recovered = self.is_start_waiting = False
         self.counts["whole again"] += 1

@@ -21,6 +21,9 @@ from tests.simulation.cluster.model.archive import Archive, ModelRestorer
 from tests.simulation.cluster.model.group import COMMIT_INDEX, Directory, Group
 from tests.simulation.cluster.ray import Actor, Machine, SimulatedRay
 
+RESTORE_ERROR = "its server cannot restore the snapshot: FileNotFoundError: model.bin"
+REPEATED_S = 1.0
+"""How long a server needs to fail often enough to report it."""
 _encoded = lru_cache(maxsize=64)(encode_configuration)
 
 
@@ -39,10 +42,19 @@ class ModelPeer:
     @property
     def ready_s(self) -> float:
         """When the member's server has restored the state, or will have."""
-        if not self.directory.has_caught_up:
-            return math.inf
-        began_s = max(self.started_s, self.directory.caught_up_s)
+        began_s, (failing_s, fixed_s) = self._restore_began_s, self.directory.machine.restore_fault_s
+        if failing_s <= began_s < fixed_s:
+            began_s = fixed_s
         return began_s + self._model.restore_s * (began_s >= self._model.slow_since_s)
+
+    @property
+    def _restore_began_s(self) -> float:
+        return max(self.started_s, self.directory.caught_up_s) if self.directory.has_caught_up else math.inf
+
+    def server_failure(self) -> str | None:
+        failing_s, fixed_s = self.directory.machine.restore_fault_s
+        is_failing = failing_s <= self._restore_began_s <= self._model.ray.world.now_s - REPEATED_S
+        return RESTORE_ERROR if is_failing and self._model.ray.world.now_s < fixed_s else None
 
     def status(self) -> dict[str, Any]:
         directory, machine = self.directory, self.directory.machine
@@ -70,6 +82,7 @@ class ModelPeer:
             "configuration": _encoded(log.configuration),
             "configuration_index": log.at,
             "server_index": 2 * COMMIT_INDEX if is_ready else None,
+            "uptime_s": self._model.ray.world.now_s - self.started_s,
             "archive_pending": self._model.archive.restorable != group.cluster_id,
         }
 
