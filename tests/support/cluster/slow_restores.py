@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -16,16 +17,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import ray.util
+
 import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.nodes import live_nodes
+from raft_actors.network.ray_internals import read_from_head, write_to_head
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, Tally, eventually, kill_process
 
 RESTORE_S: Final = 20.0
 NOTICE_S: Final = 300.0
-ADDRESSES: Final = {name: f"127.0.0.{number}" for number, name in enumerate([*"abcdefgh", "head"], start=2)}
+ADDRESSES: Final = {name: f"127.0.0.{number}" for number, name in enumerate([*"abcdefghijk", "head"], start=2)}
 NODES: Final = {address: name for name, address in ADDRESSES.items()}
 
 
@@ -35,10 +39,26 @@ class SlowTally(Tally):
         super().restore(chunks)
 
 
+class PickyTally(Tally):
+    """Raises on the first node that it is moved to from node i, and exits on the second."""
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        node = NODES[ray.util.get_node_ip_address()]
+        tried = list(dict.fromkeys([*(read_from_head("tried") or b"i").decode().split(), node]))
+        write_to_head("tried", " ".join(tried))
+        if tried.index(node) == 1:
+            raise FileNotFoundError("model.bin")
+        if tried.index(node) == 2:
+            os._exit(1)
+        super().restore(chunks)
+
+
 @contextlib.contextmanager
-def written_to(name: str, members: int, saw: dict[str, Any]) -> Iterator[raft_actors.Group]:
+def written_to(
+    name: str, members: int, saw: dict[str, Any], machine: type[Tally] = SlowTally
+) -> Iterator[raft_actors.Group]:
     """Starts a group with a compacted log, and writes to it during the block. No acknowledged write may be lost."""
-    group = raft_actors.start(name, SlowTally, members=members, config=replace(FAST, snapshot_log_bytes=2_000))
+    group = raft_actors.start(name, machine, members=members, config=replace(FAST, snapshot_log_bytes=2_000))
     times_s: list[float] = []
 
     def write(label: str) -> None:
@@ -96,6 +116,20 @@ def drain_the_only_member(nodes: Nodes, saw: dict[str, Any]) -> None:
         saw["lone"] = {"nodes": nodes_of(group)}
 
 
+def drain_beside_nodes_that_cannot_serve(nodes: Nodes, saw: dict[str, Any]) -> None:
+    with written_to("picky", 1, saw, PickyTally) as group:
+        for node in "ijk":
+            nodes.add(node, ADDRESSES[node])
+        group.membership.add(node=ADDRESSES["i"])
+        group.membership.remove(0)
+        demands = drain(nodes, group, "i")
+        tried = (read_from_head("tried") or b"").decode().split()
+        saw["picky"] = {"nodes": nodes_of(group), "tried": tried, "demands": sorted(demands)}
+    for node in "jk":
+        nodes.drain(node, NOTICE_S)
+    eventually(lambda: len(live_nodes()) == 1)
+
+
 def drain_a_member_that_was_just_placed(nodes: Nodes, saw: dict[str, Any]) -> None:
     """The request for the node is still in force when the drain begins, because this store restores at once."""
     with kv.start("placed", members=1) as store:
@@ -128,6 +162,7 @@ def main(root: Path) -> dict[str, Any]:
     nodes = Nodes(root, ("head",), forks=True, addresses=ADDRESSES)
     restart_in_turn(saw)
     drain_a_member_that_was_just_placed(nodes, saw)
+    drain_beside_nodes_that_cannot_serve(nodes, saw)
     drain_the_only_member(nodes, saw)
     drain_three(nodes, saw)
     with contextlib.suppress(Exception):  # errors of Ray's own shutdown are not ours

@@ -79,6 +79,7 @@ def test_an_actor_keeps_exiting_if_ray_restarts_it_often_within_a_short_time() -
     for restarts in range(10):
         crashes.count("a", restarts, restarts * CRASHES_WITHIN_S / 2)
     assert crashes.of("a") is None
+    assert "keeps exiting" in str(crashes.of("a", since_creation=True))
     crashes.count("a", 9 + REPEATS_MIN, 5 * CRASHES_WITHIN_S)
     assert "keeps exiting" in str(crashes.of("a"))
     crashes.count("a", 9 + REPEATS_MIN, 7 * CRASHES_WITHIN_S)
