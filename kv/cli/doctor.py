@@ -45,7 +45,7 @@ from raft_actors.cluster.caller.status import (
     unreached_leader,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
-from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
+from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey_from_job
 from raft_actors.cluster.open_run import recording_problem
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
@@ -140,7 +140,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     if found.runs and found.knows_data_dir:  # a silent keeper is not waited for again
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
     _examine_plugins(found, added, step_s)
-    reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
+    reports = survey_from_job(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
     _examine_nodes(found, reports, _left_s(deadline_s))
     found.data = [
         {

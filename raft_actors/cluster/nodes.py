@@ -28,6 +28,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageError, StorageFailed
@@ -316,6 +317,17 @@ def survey(
         by_node = {report.node.node_id: report for report in (*reports, *again)}
         return list(by_node.values())
     return reports
+
+
+def survey_from_job(
+    nodes: Sequence[RayNode], data_dir: str | None, group: str, timeout_s: float = PROBE_TIMEOUT_S
+) -> list[NodeReport]:
+    """`survey` for a caller, whose probes inherit the environment of its job. A silent node's problem says so."""
+    advice = environment_advice()
+    return [
+        report if report.answered or report.node.draining else replace(report, problem=f"{report.problem}{advice}")
+        for report in survey(nodes, data_dir, group, timeout_s)
+    ]
 
 
 def prepare_probes(node_ids: Sequence[str]) -> None:

@@ -5,7 +5,7 @@ rejected. A volume of user 1000 that is mounted into root's container was put th
 owner only gets a warning.
 
 Who counts as another user depends on who writes. For example, a driver may run as root while Ray runs as a plain user.
-So a start runs the check in a Ray task, on the node that will get the recorder.
+So a start runs the check in a Ray task that runs as the recorder will: on the caller's node, and outside its job.
 """
 
 from __future__ import annotations
@@ -13,14 +13,16 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from functools import lru_cache
+from collections.abc import Mapping
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import ray
 from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.job_environment import call_outside_job
 from raft_actors.cluster.nodes import TASK, pin_here
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
@@ -114,26 +116,45 @@ def check_record_dir(group: str, record_dir: str, deadline: Deadline) -> None:
 
     Raises `StartTimeout` or `StartFailed` if Ray does not run the check.
     """
-    too_slow = StartTimeout(
-        f"store {group!r} did not start: Ray has not run the task that checks record_dir {deadline.describe()}; see "
-        "in `ray status` that this machine is a live node, then try again"
+    node_id, pin = this_node_id(), pin_here()  # a helper process may join another node of this machine
+    finding = call_outside_job(
+        lambda deadline, _: _run_check(group, record_dir, node_id, pin, deadline),
+        deadline,
+        timed_out=lambda _: _check_timed_out(group, deadline),
+        failed=partial(_check_failed, group),
     )
-    supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
-    if deadline.has_passed:  # the node may not have said which packages it lacks
-        raise too_slow
-    options = with_packages(with_priority_if_needed({**IN_NO_GROUP, **pin_here()}))
-    task = ask_head(lambda: _try_record_dir.options(**options).remote(record_dir))
-    try:
-        finding = get(task, deadline.left_s)
-    except GetTimeoutError:
-        ray.cancel(task)
-        raise too_slow from None
-    except RayError as failure:
-        raise StartFailed(
-            f"store {group!r} did not start: the task that checks record_dir failed ({last_line(failure)}); try again",
-            retryable=True,
-        ) from failure
     if isinstance(finding, ConfigError):
         raise finding
     if finding is not None:
         LOG.warning("store=%s %s", group, finding)
+
+
+def _run_check(
+    group: str, record_dir: str, node_id: str, pin: Mapping[str, Any], deadline: Deadline
+) -> ConfigError | str | None:
+    supply([node_id], deadline.left_s)  # the driver may run in another environment than its node's workers
+    if deadline.has_passed:  # the node may not have said which packages it lacks
+        raise _check_timed_out(group, deadline)
+    options = with_packages(with_priority_if_needed({**IN_NO_GROUP, **pin}))
+    task = ask_head(lambda: _try_record_dir.options(**options).remote(record_dir))
+    try:
+        finding: ConfigError | str | None = get(task, deadline.left_s)
+    except GetTimeoutError:
+        ray.cancel(task)
+        raise _check_timed_out(group, deadline) from None
+    except RayError as failure:
+        raise _check_failed(group, last_line(failure)) from failure
+    return finding
+
+
+def _check_timed_out(group: str, deadline: Deadline) -> StartTimeout:
+    return StartTimeout(
+        f"store {group!r} did not start: Ray has not run the task that checks record_dir {deadline.describe()}; see "
+        "in `ray status` that this machine is a live node, then try again"
+    )
+
+
+def _check_failed(group: str, why: str) -> StartFailed:
+    return StartFailed(
+        f"store {group!r} did not start: the task that checks record_dir failed ({why}); try again", retryable=True
+    )

@@ -33,6 +33,7 @@ from raft_actors.client.remote_recorder import (
 )
 from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.job_environment import call_outside_job
 from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
 from raft_actors.cluster.packages import supply, with_packages
@@ -364,27 +365,40 @@ def start_recorder(
         f"store {group!r} is running, but Ray has not started its recorder within {deadline.timeout_s:.0f} s: repeat "
         "the start, which waits for the recorder again"
     )
-    if (actor := find_actor(recorder_name(group))) is None:
-        if problem := recording_problem(group):
-            LOG.warning("store=%s begins another run, because %s", group, problem)
-        supply([this_node_id()], deadline.left_s)  # the driver may run in another environment than its node's workers
+    node_id, pin = this_node_id(), pin_here()  # a helper process may join another node of this machine
+
+    def failed(why: str) -> RecorderUnreachable:
+        return RecorderUnreachable(
+            f"store {group!r} is running but is not recorded, because its recorder failed to start in {record_dir!r} "
+            f"({why}): fix that cause, and start again"
+        )
+
+    def wait_for(actor: Any, deadline: Deadline) -> None:
+        try:
+            get(actor.announce.remote(), max(ANSWERED_S, deadline.left_s))
+        except GetTimeoutError:
+            raise too_slow from None
+        except RayError as failure:
+            raise failed(last_line(failure)) from failure
+
+    def create(deadline: Deadline, _report: object) -> None:
+        supply([node_id], deadline.left_s)  # the driver may run in another environment than its node's workers
         if deadline.has_passed:  # the node may not have said which packages it lacks
             raise too_slow
         options = with_packages(with_priority_if_needed(recorder_options(group)))
-        actor_class = ray.remote(RunRecorder).options(**options, **pin_here())
+        actor_class = ray.remote(RunRecorder).options(**options, **pin)
         actor, _ = create_or_find(
             recorder_name(group),
             lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max, reveals_values),
         )
-    try:
-        get(actor.announce.remote(), max(ANSWERED_S, deadline.left_s))
-    except GetTimeoutError:
-        raise too_slow from None
-    except RayError as failure:
-        raise RecorderUnreachable(
-            f"store {group!r} is running but is not recorded, because its recorder failed to start in {record_dir!r} "
-            f"({last_line(failure)}): fix that cause, and start again"
-        ) from failure
+        wait_for(actor, deadline)
+
+    if (running := find_actor(recorder_name(group))) is not None:
+        wait_for(running, deadline)
+        return
+    if problem := recording_problem(group):
+        LOG.warning("store=%s begins another run, because %s", group, problem)
+    call_outside_job(create, deadline, timed_out=lambda _: too_slow, failed=failed)
 
 
 def count_injector(group: str) -> int:

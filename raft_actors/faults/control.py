@@ -26,6 +26,7 @@ from raft_actors.clock import REAL, ClientRuntime
 from raft_actors.closing import Closing
 from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
+from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
@@ -588,7 +589,13 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     if was_made:
         time.sleep(2 * INJECTOR_POLL_S)  # clients that are already connected poll for the injector
     faults = Faults(name, ActorLink(name, injector))
-    faults.subscribers()  # waits until the injector's process has started
+    try:
+        faults.subscribers()  # waits until the injector's process has started
+    except FaultFailed as failure:
+        if not (was_made and (advice := environment_advice())):
+            raise
+        ray.kill(injector, no_restart=True)  # it would keep its name, and this job's environment, for later jobs
+        raise FaultFailed(f"{failure}{advice}") from failure
     deadline_s = time.monotonic() + timeout_s
     while missing := (running := _running(name)) - set(faults.subscribers()):
         if time.monotonic() > deadline_s:

@@ -31,7 +31,7 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import first_nodes, unexpanded_roots
-from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey
+from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey_from_job
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
 from raft_actors.config import MIB
@@ -301,7 +301,7 @@ def restore_group(
     with restorer_of(options, where, rejection=rejection) as restorer:
         if members_of(group):
             raise AlreadyExists(rejection)
-        reports = survey(live_nodes(), options.data_dir, group)
+        reports = survey_from_job(live_nodes(), options.data_dir, group)
         _require_no_data(options, reports)
         _require_expanded_roots(options, reports)
         what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]

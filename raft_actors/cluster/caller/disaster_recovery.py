@@ -27,7 +27,7 @@ from raft_actors.cluster.nodes import (
     contents_of,
     live_nodes,
     options_for_node,
-    survey,
+    survey_from_job,
 )
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import directories_by_member
@@ -127,7 +127,7 @@ def plan_recovery(
     require_ray()
     check_group(group)
     _reject_quorum(group, quorum_timeout_s)
-    reports = survey(live_nodes(), data_dir, group)
+    reports = survey_from_job(live_nodes(), data_dir, group)
     interrupted_on = [report.node for report in reports if member in report.cut_off]  # an earlier recovery's node
     node = interrupted_on[0] if interrupted_on else _node_of(member, reports, group, data_dir)
     return RecoveryPlan(

@@ -1,44 +1,29 @@
 """Creates a group's keeper with the packages that it needs, and without the runtime environment of the caller's job.
 
 The *keeper* is the actor that creates and supervises the members. lifecycle.py calls `create_keeper`, then polls it.
-
-If the caller's job has a runtime environment, a *helper process* creates the keeper (`create_keeper` says why). The
-caller (`_create_in_helper_process`) writes one msgpack request to the stdin of the helper (`main`), which answers with
-lines of JSON:
-
-    {"installing": SENTENCE, "extra_s": 12.5}          progress; `extra_s` moves the caller's deadline
-    {"timeout": MESSAGE}                               a last line: `StartTimeout`
-    {"was_made": true, "sent": [NAME], "why": null}    a last line: `why` is set if the keeper failed to start
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import os
-import re
-import subprocess
 import sys
 import sysconfig
-import tempfile
 import time
 from collections.abc import Callable, Collection
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from importlib.metadata import packages_distributions
 from typing import Any, Final
 
-import msgpack
 import ray
 
-from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import release
 from raft_actors.cluster.actors import (
     from_fragments,
     packed,
 )
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.job_environment import call_outside_job
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
 from raft_actors.cluster.nodes import preferably_on_the_head, prepare_probes, usable_node_ids
 from raft_actors.cluster.options import GroupOptions
@@ -49,7 +34,6 @@ from raft_actors.cluster.phases import (
 )
 from raft_actors.errors import StartFailed, StartTimeout
 from raft_actors.failures import last_line
-from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
     create_or_find,
     find_actor,
@@ -57,21 +41,15 @@ from raft_actors.network.actors import (
     in_fragments,
     inherited_environment,
 )
-from raft_actors.network.head import note_change
-from raft_actors.network.names import NAMESPACE, keeper_name
+from raft_actors.network.names import keeper_name
 from raft_actors.network.priority import ask_nodes, with_priority_if_needed
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
-PROGRAM: Final = f"import sys; sys.path += sys.argv[1:]; from {__name__} import main; main()"
-"""The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
-MESSAGE: Final = re.compile(rb"\nraft-actors: (.*)\n")
-"""A line of JSON from the helper process. Ray may print other lines."""
 PROCESS_S_MIN: Final = 10.0
 """The minimum timeout of the helper process in seconds, however little time its caller has left."""
 READY_WORKERS_S: Final = 5.0
 """Seconds that a start waits for the answers of Ray's ready workers, before it takes the slower way."""
-POLL_S: Final = 0.1
 _installed: Final = cache(packages_distributions)
 """Installed distributions by import name. Cached, because it reads a file of each package."""
 RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
@@ -80,11 +58,9 @@ RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
 def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
     """Returns the keeper (None if it exited at once) and whether this call created it. Raises `StartTimeout`.
 
-    A group belongs to the cluster, not to the job that starts it. Ray gives each actor its creator's runtime
-    environment, with no way to opt out. Members inherit from the keeper, not from the job, so only the keeper must be
-    created without an environment. If this job has one, a short-lived helper process creates the keeper: a driver
-    without an environment, in the folder `/`. The helper needs our packages but none of the user's, because it never
-    unpickles the options.
+    A group belongs to the cluster, not to the job that starts it. Members inherit from the keeper, so only the keeper
+    must be created without the job's environment. If a helper process does that (job_environment.py), the helper needs
+    none of the user's packages, because it never unpickles the options.
 
     The keeper does get the packages that a node lacks, as this process has them, because many nodes have only Ray.
     """
@@ -95,7 +71,6 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
     arguments = options.group, key, packed(replace(options, release_key=key)), options.runtime_env, packages
     report = partial(phases.report, STARTING_KEEPER)
     if inherited_environment():
-        note_change()
         was_made, sent = _create_in_helper_process(arguments, deadline, report)
         keeper = find_actor(keeper_name(options.group))
     else:
@@ -180,80 +155,32 @@ def _create_in_helper_process(
     """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
     the packages that were sent with it."""
     group = arguments[0]
-    folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
-    deadline_min_s = time.monotonic() + PROCESS_S_MIN
-    order = ray.get_runtime_context().gcs_address, max(deadline.at_s, deadline_min_s), deadline.is_default, arguments
-    with tempfile.TemporaryFile() as request:
-        request.write(msgpack.packb(order))
-        request.seek(0)
-        helper = subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, *sorted(folders)],
-            stdin=request,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            cwd="/",
-            env=ray_internals.without_runtime_env(os.environ),
+
+    def timed_out(installing: str) -> StartTimeout:
+        return StartTimeout(
+            f"store {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} s "
+            f"({installing or 'check `ray status`'}); try again"
         )
-    answer: dict[str, Any] = {}
-    errors = None  # the helper's stderr, once the helper has exited
-    seen = 0  # how many messages were handled; each `output` repeats the earlier ones
-    with helper, ExitStack() as clean_up:
-        clean_up.callback(helper.kill)
-        while errors is None:
-            if time.monotonic() > max(deadline.at_s, deadline_min_s):
-                raise StartTimeout(
-                    f"store {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} "
-                    f"s ({answer.get('installing') or 'check `ray status`'}); try again"
-                )
-            try:
-                output, errors = helper.communicate(timeout=POLL_S)
-            except subprocess.TimeoutExpired as running:
-                output = running.output or b""
-            for message in MESSAGE.findall(output)[seen:]:
-                answer, seen = json.loads(message), seen + 1
-                if "installing" in answer:
-                    deadline.at_s += answer["extra_s"]
-                    report(answer["installing"])
-    if helper.returncode != 0:
-        why = errors.decode(errors="replace").strip()
-        raise could_not_be_made(
-            group, last_line(why or f"the process that creates it exited with code {helper.returncode}")
-        )
-    if "timeout" in answer:
-        raise StartTimeout(answer["timeout"])
-    if answer["why"] is not None:
-        raise could_not_be_made(group, answer["why"])
-    return bool(answer["was_made"]), answer["sent"]
+
+    return call_outside_job(
+        partial(_create_and_wait, arguments),
+        deadline,
+        timed_out=timed_out,
+        failed=partial(could_not_be_made, group),
+        report=report,
+        timeout_s_min=PROCESS_S_MIN,
+    )
 
 
-def main() -> None:
-    """Runs the helper process: reads a request from stdin, and writes its progress and its result to stdout."""
-    address, at_s, is_default, (group, key, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
-    deadline = Deadline(USE_DEFAULT if is_default else None)
-    deadline.at_s = at_s  # all processes of a machine share the monotonic clock
-
-    def report(sentence: str) -> None:
-        nonlocal at_s
-        _send(installing=sentence, extra_s=deadline.at_s - at_s if is_default else 0)
-        at_s = deadline.at_s
-
-    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
-    try:
-        keeper, was_made, sent = _created(
-            group, key, options, runtime_env, [Package(*each) for each in packages], deadline, report
-        )
-    except StartTimeout as timeout:
-        _send(timeout=str(timeout))
-        return
-    why = None
+def _create_and_wait(
+    arguments: tuple[Any, ...], deadline: Deadline, report: Callable[[str], None]
+) -> tuple[bool, list[str]]:
+    """Runs in the helper process."""
+    group, key, options, runtime_env, packages = arguments
+    keeper, was_made, sent = _created(group, key, options, runtime_env, packages, deadline, report)
     if was_made:  # until the keeper answers, Ray would discard it when its creator exits
         try:
             get(keeper.options.remote(), deadline.left_s + PROCESS_S_MIN)  # the caller's timeout comes first
         except ray.exceptions.RayError as failure:
-            why = last_line(failure)
-    _send(was_made=was_made, sent=sent, why=why)
-
-
-def _send(**message: object) -> None:
-    sys.stdout.write(f"\nraft-actors: {json.dumps(message)}\n")
-    sys.stdout.flush()
+            raise could_not_be_made(group, last_line(failure)) from failure
+    return was_made, sent

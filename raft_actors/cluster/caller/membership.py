@@ -39,7 +39,7 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
 from raft_actors.cluster.deadline import Deadline, total_limit_s
-from raft_actors.cluster.nodes import live_nodes, survey
+from raft_actors.cluster.nodes import live_nodes, survey_from_job
 from raft_actors.cluster.placement import names
 from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
@@ -519,7 +519,7 @@ class Members:
         needs_disk = options["storage_path"] is None and any(peer["goes_with"] is None for peer in peers)
         unfit: dict[str, str] = {}
         share_a_machine = len(taken) < len(peers)
-        for report in survey(free if share_a_machine else [], options["data_dir"], self._group):
+        for report in survey_from_job(free if share_a_machine else [], options["data_dir"], self._group):
             if report.problem is not None or (needs_disk and report.ephemeral_scope is not None):
                 unfit[report.node.address] = report.problem or NOT_PERSISTENT.format(report)
         usable = {node.address for node in free} - unfit.keys()

@@ -19,13 +19,17 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
+from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.nodes import own_variables, supply_nodes
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.errors import AlreadyExists, RaftActorsError, RecoveryRejected
+from raft_actors.failures import last_line
 from raft_actors.network.actors import ACTOR_DOWN, IN_NO_GROUP, answer_of, begin, create_or_find, get
 from raft_actors.network.names import NAMESPACE, keeper_name
 
 NAME_POLL_S: Final = 0.05
+LAUNCH_TIMEOUT_S: Final = 60.0
+"""How long Ray may take to start a restorer."""
 RESTORER_TIMEOUT_S: Final = 120.0
 """How long a restorer may take to write a chunk or to abandon its work, even on a slow disk."""
 STEP_TIMEOUT_S: Final = 3600.0
@@ -37,7 +41,7 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     """Runs the group's restorer for the duration of the block, placed by the actor options in `where`.
 
     Raises `AlreadyExists` with the message `rejection` if the group has a keeper that is not shutting down. The group
-    cannot be started during the block.
+    cannot be started during the block. Raises `RecoveryRejected` if Ray does not start the restorer.
     """
     supply_nodes()
     if options.has_user_class:
@@ -55,12 +59,27 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
             raise AlreadyExists(rejection)
         time.sleep(NAME_POLL_S)
     try:
-        yield restorer
-    except BaseException:
-        answer_of(begin(restorer, "release"), RESTORER_TIMEOUT_S)
-        raise
+        _await_launch(options.group, restorer)
+        try:
+            yield restorer
+        except BaseException:
+            answer_of(begin(restorer, "release"), RESTORER_TIMEOUT_S)
+            raise
     finally:
         end_keeper(options.group, restorer)  # the group is started next, and its keeper needs the name
+
+
+def _await_launch(group: str, restorer: Any) -> None:
+    """The restorer's steps may take an hour, so a restorer that never starts must be noticed before them."""
+    try:
+        get(restorer.options.remote(), LAUNCH_TIMEOUT_S)
+    except RayError as failure:
+        is_late = isinstance(failure, GetTimeoutError)
+        why = f"no answer within {LAUNCH_TIMEOUT_S:.0f} s" if is_late else last_line(failure)
+        raise RecoveryRejected(
+            f"the data of store {group!r} is unchanged, because Ray has not started its restorer ({why}): check the "
+            f"nodes with `ray status`, then try again{environment_advice()}"
+        ) from failure
 
 
 def ask_restorer(call: Callable[[], Any], timeout_s: float, what: str) -> Any:

@@ -33,7 +33,8 @@ from raft_actors.cluster.caller.lost_files import SNAPSHOT_S_MAX, renew_lost_fil
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, survey
+from raft_actors.cluster.job_environment import environment_advice
+from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, survey_from_job
 from raft_actors.cluster.placement import directories_with_data
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
@@ -284,8 +285,12 @@ def _flush(
             end_archive(peers, timeout_s, on_poll, verifies=verifies)
         except (FlushFailed, Superseded) as failure:
             return failure
-    elif directories_with_data(survey(live_nodes(), data_dir, group)):
+        return None
+    reports = survey_from_job(live_nodes(), data_dir, group)
+    if directories_with_data(reports):
         return FlushFailed("the store has data on disk, but no member runs that could upload it")
+    if reports and not any(report.answered for report in reports):
+        return FlushFailed(f"no member runs, and no node has said whether it has data ({reports[0].problem})")
     return None
 
 
@@ -399,11 +404,8 @@ def _delete(group: str, data_dir: str | None, timeout_s: float) -> list[str]:
     """Deletes the group's directories on all live nodes. Returns a message for each failure."""
     supply_nodes()
     asked = {node.node_id: run_on(node, _delete_here, data_dir, group, once=True) for node in live_nodes()}
-    answers = answers_of(
-        asked,
-        timeout_s,
-        ["a node did not answer, so data may be left there: delete the store's directories on that node by hand"],
-    )
+    silent = "a node did not answer, so data may be left there: delete the store's directories on that node by hand"
+    answers = answers_of(asked, timeout_s, [silent + environment_advice()])
     return [problem for problems in answers.values() for problem in problems]
 
 

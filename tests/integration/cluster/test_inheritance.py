@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import sys
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ import ray
 from ray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from raft_actors import faults, kv
+from raft_actors import analysis, faults, kv
 from raft_actors.cluster.caller.group import Group
 from tests.support.cluster.world import (
     FAST,
@@ -116,3 +117,50 @@ def test_members_restart_after_the_starting_jobs_environment_is_gone(ray_cluster
         kv.shutdown(name)
         with kv.start(name, members=1, data_dir=str(home), config=CONFIG) as store:  # as the variable said
             assert store.get("k", timeout_s=20.0) == 1
+
+
+JOB_WITHOUT_WORKERS = """
+import sys, ray
+from raft_actors import faults, kv
+from raft_actors.cluster import nodes
+from raft_actors.cluster.caller import restoring, shutdown
+from raft_actors.faults import control
+from tests.support.cluster.world import FAST
+address, name, data_dir, folder = sys.argv[1:]
+# As under `uv run`, if Ray cannot build the project's environment.
+ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env={"py_executable": "false"})
+options = {"members": 1, "data_dir": data_dir, "config": kv.Config(raft=FAST)}
+
+def attempt(label, call, *arguments, **keywords):
+    try:
+        call(*arguments, **keywords)
+    except kv.errors.RaftActorsError as error:
+        print(label, error)
+
+attempt("UNWRITABLE", kv.start, name, record_dir="/proc/nowhere", **options)
+with kv.start(name, record_dir=f"{folder}/runs", faults=True, **options) as store:
+    store.put("k", 1, timeout_s=20.0)
+kv.admin.save_snapshot(name, f"{folder}/backup")
+
+nodes.PROBE_TIMEOUT_S = restoring.LAUNCH_TIMEOUT_S = control.DISTRIBUTION_S = control.AGENT_S = 0.5
+nodes.survey_from_job.__defaults__ = (0.5,)
+delete = shutdown._delete
+shutdown._delete = lambda group, data_dir, _: delete(group, data_dir, 0.5)
+attempt("FAULTS", faults.connect, name)
+attempt("RESTORE", kv.admin.restore_snapshot, f"{folder}/backup", f"{name}-copy", **options)
+attempt("DELETE", kv.shutdown, name, delete_data=True)
+attempt("RECOVER", kv.admin.plan_recovery, name, 0, data_dir=data_dir)
+"""
+
+
+def test_a_job_that_can_run_no_task_starts_and_records_a_store(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    """The calls that do need a task of the job name its environment."""
+    (tmp_path / "driver.py").write_text(JOB_WITHOUT_WORKERS)
+    arguments = ray.get_runtime_context().gcs_address, group_name, data_dir, str(tmp_path)
+    output = run_script(tmp_path / "driver.py", *arguments, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=240)
+    errors = dict(re.findall(r"(?m)^([A-Z]+) (.*)", output))
+    assert "record_dir='/proc/nowhere' cannot be written" in errors["UNWRITABLE"]
+    (run,) = (tmp_path / "runs").iterdir()
+    assert list(analysis.load_run(run).ops["op"]) == ["put"]
+    for call in ("FAULTS", "RESTORE", "DELETE", "RECOVER"):
+        assert re.search(r"job's runtime environment \(py_executable\).*RAY_ENABLE_UV_RUN_RUNTIME_ENV=0", errors[call])

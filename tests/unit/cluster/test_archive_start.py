@@ -405,10 +405,13 @@ def test_a_recovery_gives_up_no_write_that_was_flushed_while_it_waited(site: Sit
 def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutdown, "peers_of", lambda _: {})
     monkeypatch.setattr(shutdown, "live_nodes", list)
-    monkeypatch.setattr(shutdown, "survey", lambda *_: site.reports())
+    monkeypatch.setattr(shutdown, "survey_from_job", lambda *_: site.reports())
     assert shutdown._flush("g", None, 1.0, lambda _: None) is None
     site.start()
     assert "no member runs" in str(shutdown._flush("g", None, 1.0, lambda _: None))
+    silent = [replace(each, found=(), answered=False, problem="it is silent") for each in site.reports()]
+    monkeypatch.setattr(shutdown, "survey_from_job", lambda *_: silent)
+    assert "whether it has data (it is silent)" in str(shutdown._flush("g", None, 1.0, lambda _: None))
 
 
 def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site) -> None:

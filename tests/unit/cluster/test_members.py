@@ -423,7 +423,7 @@ class Crowded(Leader):
         running = {"placement": None, "storage_path": None, "data_dir": None, **options}
         monkeypatch.setattr(membership, "group_options", lambda *_: running)
         monkeypatch.setattr(membership, "live_nodes", lambda: nodes)
-        monkeypatch.setattr(membership, "survey", lambda *_: reports)
+        monkeypatch.setattr(membership, "survey_from_job", lambda *_: reports)
         monkeypatch.setattr(membership, "ask", lambda *_, **__: None)
 
     @property

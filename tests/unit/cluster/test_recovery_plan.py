@@ -77,7 +77,7 @@ def test_an_interrupted_recovery_is_the_only_thing_reported_for_its_node(monkeyp
         "require_ray": lambda: None,
         "confirmed_membership": lambda *_: None,
         "live_nodes": lambda: [NODE],
-        "survey": lambda *_: [report],
+        "survey_from_job": lambda *_: [report],
         "member_rows": no_rows,
     }.items():
         monkeypatch.setattr(disaster_recovery, name, answer)
