@@ -114,6 +114,7 @@ BANS = (
         instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
         # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
         # `assert_deterministic` does so with the user's class, and the bench with its seeds' results.
+        # A start exchanges a call with its own helper process, through an unnamed file and a pipe.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         # The rows of a map are such arguments and results too, and never come from the store.
         allowed_in=(
@@ -125,6 +126,7 @@ BANS = (
             "kv/durable_actors/survival/driver.py",
             "kv/durable_actors/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
+            "raft_actors/cluster/job_environment.py",
         ),
     ),
     Ban(
