@@ -165,11 +165,15 @@ def test_only_the_repairs_of_24_hours_count_and_they_fit_into_a_configuration() 
 
 
 def test_a_restarted_keeper_knows_the_kind_of_the_bad_disk() -> None:
-    assert BadDiskWorld(629).run().counts["stall at end"]
+    world = BadDiskWorld(629)
+    world.breaks_restores = False
+    assert world.run().counts["stall at end"]
 
 
 def test_empty_successors_do_not_keep_a_restarted_keeper_from_a_recovery() -> None:
-    assert BadDiskWorld(1143).run().counts["whole again after a recovery"]
+    world = BadDiskWorld(1143)
+    world.breaks_restores = False
+    assert world.run().counts["whole again after a recovery"]
 
 
 def test_the_rules_hold_in_random_worlds() -> None:

@@ -46,7 +46,9 @@ def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
 
 
 def test_a_restarted_keeper_learns_the_kind_of_disk_from_a_member_that_was_just_removed() -> None:
-    assert {"shrink", "stall at end"} <= World(335).run().counts.keys()
+    world = World(335)
+    world.breaks_restores = False
+    assert {"shrink", "stall at end"} <= world.run().counts.keys()
 
 
 def test_a_seed_is_a_world() -> None:

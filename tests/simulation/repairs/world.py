@@ -47,6 +47,8 @@ class World(ModelWorld):
     checks = Checks
     rounds: int | None = None
     """How often incidents begin; by default once or twice."""
+    breaks_restores = True
+    """False for a test that replays a seed for one exact sequence of events, which failing servers would change."""
 
     def __init__(self, seed: int, crash_at: int | None = None, *, drains_with_archive: bool = False) -> None:
         super().__init__(seed, crash_at)
@@ -229,7 +231,7 @@ class World(ModelWorld):
     def _break_restores(self, victims: list[Machine], notice_s: float) -> None:
         """Servers cannot restore on some of the free machines, or on all of them, for a moment or for minutes."""
         rng, used = self._restore_faults, self._machines()
-        if notice_s <= 30 or rng.random() < 0.4:
+        if not self.breaks_restores or notice_s <= 30 or rng.random() < 0.4:
             return
         for _ in range(rng.randint(0, 2) if self.options.placement is None else 0):
             self.ray.add(is_persistent=True, is_broken=self._is_rough and rng.random() < 0.3)
