@@ -24,7 +24,8 @@ LOG: Final = logging.getLogger("raft_actors")
 REPEATS_MIN: Final = 3
 """How many failures in a row make an activity worth reporting. Fewer may only mean that another process restarted."""
 FORGET_S: Final = 90.0
-"""Seconds without a further exception after which an activity is considered healthy. No loop pauses this long."""
+"""Seconds without a further exception, beyond the duration of one attempt, after which an activity is considered
+healthy. No loop pauses this long."""
 SUCCESSOR_S: Final = 5.0
 """The `grace_s` for failures that are normal while a process replaces another: the old process still holds a file lock
 or a socket address, or the new process is not listening yet."""
@@ -50,6 +51,8 @@ class _Streak:
     first_s: float
     last_s: float
     grace_s: float
+    forgotten_s: float
+    """When the streak ends, unless there is a further exception."""
 
 
 class Failures:
@@ -67,20 +70,26 @@ class Failures:
         self.count = 0
         """Exceptions so far. It distinguishes an ongoing failure from one whose cause was just fixed."""
 
-    def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0) -> None:
+    def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0, took_s: float = 0.0) -> None:
         """Counts one more exception of `activity`, and logs it unless it equals the one before.
 
         grace_s: the exception is expected for this many seconds, and is neither logged nor reported before.
+        took_s: how long the attempt ran. The next one may need as long to fail.
         """
         sentence, now_s = f"{activity}: {describe(failure)}", self._clock_s()
         with self._lock:
             self.count += 1
             before = self._streaks.get(activity)
-            if before is not None and now_s - before.last_s > FORGET_S:
+            if before is not None and now_s > before.forgotten_s:
                 before = None
             count, first_s = (1, now_s) if before is None else (before.count + 1, before.first_s)
             self._streaks[activity] = _Streak(
-                sentence=sentence, count=count, first_s=first_s, last_s=now_s, grace_s=grace_s
+                sentence=sentence,
+                count=count,
+                first_s=first_s,
+                last_s=now_s,
+                grace_s=grace_s,
+                forgotten_s=now_s + FORGET_S + took_s,
             )
         was_logged = before is not None and before.sentence == sentence and before.last_s - first_s >= grace_s
         if now_s - first_s >= grace_s and not was_logged:
@@ -113,6 +122,6 @@ class Failures:
             for streak in streaks
             if streak.count >= REPEATS_MIN
             and streak.last_s - streak.first_s >= streak.grace_s
-            and now_s - streak.last_s <= FORGET_S
+            and now_s <= streak.forgotten_s
         )
         return "; ".join(sentences) or None

@@ -265,8 +265,8 @@ class Server:
             return False
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self.is_restoring = False
-            self.show_failure(RESTORING, failure)
             took_s = self._ports.now_s() - began_s  # each attempt may read the whole state
+            self.show_failure(RESTORING, failure, took_s)
             await self._ports.sleep(max(self._restore_backoff.next_pause(), min(took_s, FORGET_S / 2)))
             return False
         self.is_restoring = False
@@ -640,8 +640,8 @@ class Server:
                 link.propose(proposal)
         self._deliver()
 
-    def show_failure(self, activity: str, failure: BaseException) -> str:
+    def show_failure(self, activity: str, failure: BaseException, took_s: float = 0.0) -> str:
         """Shows the exception in `status` at once, and counts it. Returns its text."""
-        self._failures.record(activity, failure)
+        self._failures.record(activity, failure, took_s=took_s)
         self.error = describe(failure)
         return self.error

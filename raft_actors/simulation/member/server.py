@@ -55,7 +55,7 @@ class ServersMember(TimedMember):
 class _LoudFailures(Failures):
     """A real server survives every exception, and shows it in `status`. Here, one that no fault explains is raised."""
 
-    def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0) -> None:
+    def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0, took_s: float = 0.0) -> None:
         if not isinstance(failure, ConnectionRefusedError | SnapshotGone | SnapshotFailed):
             raise failure
 

@@ -5,14 +5,20 @@ The same on real actors is in tests/integration/cluster/test_failing_start.py.
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
+from raft_actors.application.server import RESTORING, Server
 from raft_actors.cluster.actors import CRASHES_WITHIN_S, Crashes
 from raft_actors.cluster.caller import lifecycle
 from raft_actors.cluster.caller.lifecycle import Blocked, each_reason_once
 from raft_actors.cluster.caller.status import MemberStatus, blocked_by, low_priority
+from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed
 from raft_actors.failures import FORGET_S, REPEATS_MIN, Failures
+from tests.support.application.builders import Journal
 
 
 class Clock:
@@ -66,6 +72,24 @@ class TestFailures:
         assert failures.repeated() is None
         fail(failures, 1)
         assert failures.repeated() is None
+
+    @pytest.mark.parametrize("restore_s", [1, 50, 600])
+    def test_a_restore_keeps_failing_however_long_it_runs_before_it_raises(self, restore_s: float) -> None:
+        failures = Failures(clock_s=(clock := Clock()))
+
+        async def sleep(seconds: float) -> None:
+            clock.now_s += seconds
+
+        async def restore(*_: object) -> None:
+            await sleep(restore_s)
+            raise KeyError("x")
+
+        ports = Mock(now_s=clock, sleep=sleep, restore=restore)
+        server = Server("g", MemberId(0), Journal, None, ports, failures)
+        for _ in range(REPEATS_MIN):
+            asyncio.run(server._restore(Mock(), Mock()))
+        clock.now_s += restore_s  # the next attempt is about to fail
+        assert failures.repeated() == f"{RESTORING}: KeyError: 'x'"
 
     def test_the_log_has_it_once_with_its_traceback(self, caplog: pytest.LogCaptureFixture) -> None:
         fail(Failures("store=g"), 100)
