@@ -85,7 +85,8 @@ def call_outside_job(
     seen = 0  # how many messages were handled; each `output` repeats the earlier ones
     with helper, ExitStack() as clean_up:
         clean_up.callback(helper.kill)
-        while errors is None:
+        # Ray takes a while to leave a driver. That must neither delay the caller, nor turn a result into a timeout.
+        while errors is None and answer.keys().isdisjoint({"result", "error"}):
             check_head()
             if time.monotonic() > max(deadline.at_s, deadline_min_s):
                 raise timed_out(answer.get("installing", ""))
@@ -101,7 +102,7 @@ def call_outside_job(
     if "error" in answer:
         raise answer["error"]
     if "result" not in answer:
-        why = last_line(errors.decode(errors="replace"))
+        why = last_line((errors or b"").decode(errors="replace"))
         raise failed(why or f"a helper process exited with code {helper.returncode}")
     result: T = answer["result"]
     return result
