@@ -27,7 +27,7 @@ from raft_actors.closing import Closing
 from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.job_environment import environment_advice
-from raft_actors.cluster.nodes import pin_here, supply_nodes
+from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.fault_lists import read_list
@@ -594,10 +594,10 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     try:
         faults.subscribers()  # waits until the injector's process has started
     except FaultFailed as failure:
-        if not (was_made and (advice := environment_advice())):
-            raise
-        ray.kill(injector, no_restart=True)  # it would keep its name, and this job's environment, for later jobs
-        raise FaultFailed(f"{failure}{advice}") from failure
+        # An injector that never starts would keep its name from later jobs, even after its own job has ended.
+        if (state := state_of(injector)) is not None and state.state == "PENDING_CREATION":
+            ray.kill(injector, no_restart=True)
+        raise FaultFailed(f"{failure}{environment_advice()}") from failure
     deadline_s = time.monotonic() + timeout_s
     while missing := (running := _running(name)) - set(faults.subscribers()):
         if time.monotonic() > deadline_s:

@@ -120,12 +120,15 @@ def test_members_restart_after_the_starting_jobs_environment_is_gone(ray_cluster
 
 
 JOB_WITHOUT_WORKERS = """
-import sys, ray
+import contextlib, sys, ray
+from unittest import mock
 from raft_actors import faults, kv
 from raft_actors.cluster import nodes
 from raft_actors.cluster.caller import restoring, shutdown
 from raft_actors.faults import control
-from tests.support.cluster.world import FAST
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import faults_name
+from tests.support.cluster.world import FAST, eventually
 address, name, data_dir, folder = sys.argv[1:]
 # As under `uv run`, if Ray cannot build the project's environment.
 ray.init(address=address, log_to_driver=False, logging_level="ERROR", runtime_env={"py_executable": "false"})
@@ -146,7 +149,12 @@ nodes.PROBE_TIMEOUT_S = restoring.LAUNCH_TIMEOUT_S = control.DISTRIBUTION_S = co
 nodes.survey_from_job.__defaults__ = (0.5,)
 delete = shutdown._delete
 shutdown._delete = lambda group, data_dir, _: delete(group, data_dir, 0.5)
+with mock.patch.object(control.Faults, "subscribers", side_effect=KeyboardInterrupt):
+    with contextlib.suppress(KeyboardInterrupt):
+        faults.connect(name)
+assert find_actor(faults_name(name)) is not None  # an injector that will never start, whose creator has given up
 attempt("FAULTS", faults.connect, name)
+eventually(lambda: find_actor(faults_name(name)) is None)
 attempt("RESTORE", kv.admin.restore_snapshot, f"{folder}/backup", f"{name}-copy", **options)
 attempt("DELETE", kv.shutdown, name, delete_data=True)
 attempt("RECOVER", kv.admin.plan_recovery, name, 0, data_dir=data_dir)
@@ -154,7 +162,7 @@ attempt("RECOVER", kv.admin.plan_recovery, name, 0, data_dir=data_dir)
 
 
 def test_a_job_that_can_run_no_task_starts_and_records_a_store(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    """The calls that do need a task of the job name its environment."""
+    """The calls that do need a task of the job name its environment, and leave no injector that would never start."""
     (tmp_path / "driver.py").write_text(JOB_WITHOUT_WORKERS)
     arguments = ray.get_runtime_context().gcs_address, group_name, data_dir, str(tmp_path)
     output = run_script(tmp_path / "driver.py", *arguments, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=240)
