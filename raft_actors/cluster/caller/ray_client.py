@@ -35,7 +35,6 @@ from raft_actors.cluster.caller.lifecycle import Progress
 from raft_actors.cluster.caller.progress import progress_of_start
 from raft_actors.cluster.caller.start_configs import to_options
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import STARTING_KEEPER, PhaseReporter
 from raft_actors.errors import OperationError, Outcome, RaftActorsError, StartTimeout, Timeout
@@ -103,15 +102,14 @@ def run_as_task(
         if deadline.has_passed or not _follow(ref, key, deadline, on_progress or _ignore):
             raise timed_out(
                 f"the task that makes this call for Ray Client has no result after {deadline.timeout_s:.0f} s: call "
-                f"again, with a longer timeout if the head is busy or lacks raft-actors{environment_advice()}",
+                "again, with a longer timeout if the head is busy or lacks raft-actors",
                 outcome=outcome,
                 retryable=True,
             )
         result, error, warnings = pickle.loads(ray.get(ref))
     except RayError as failure:
         raise OperationError(
-            f"the task that makes this call for Ray Client failed ({last_line(failure)}): call again"
-            f"{environment_advice()}",
+            f"the task that makes this call for Ray Client failed ({last_line(failure)}): call again",
             outcome=outcome,
             retryable=True,
         ) from failure
