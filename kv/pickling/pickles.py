@@ -21,6 +21,7 @@ import inspect
 import io
 import operator
 import pickle
+import sys
 import weakref
 import zlib
 from abc import ABCMeta
@@ -76,6 +77,24 @@ def dumps(value: Any, reducer: Reducer = _no_reduction) -> bytes:
     with io.BytesIO() as file:
         pickler(file, reducer).dump(value)
         return file.getvalue()
+
+
+def dumps_if_numeric_array(value: Any) -> bytes | None:
+    """Returns the bytes of `dumps` for a NumPy array of plain numbers, several times as fast; else None.
+
+    Such an array holds no object that a reducer or a rule could change, and its pickle needs no trial."""
+    if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None):
+        return None
+    dtype = value.dtype
+    # Not `dtype.isbuiltin`: that is 0 for an array that was unpickled, such as any argument of a Ray task.
+    is_number = dtype.kind in "biufc" and dtype.type.__module__ == "numpy"
+    if not is_number or dtype.fields is not None or dtype.metadata is not None:  # those two may hold any object
+        return None
+    for kind in (type(value), type(dtype)):
+        reducers = reducers_of(kind)
+        if (reducers and reducers.for_values) or kind in classes.library().Pickler.dispatch_table:
+            return None
+    return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
 def pickler(file: IO[bytes], reducer: Reducer = _no_reduction, *, is_state: bool = False) -> pickle.Pickler:

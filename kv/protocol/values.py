@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, lru_cache
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -29,7 +30,7 @@ from raft_actors.kv.errors import (
     ValueUnreadable,
 )
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
-from raft_actors.protocol.codec import require_whole
+from raft_actors.protocol.codec import SHORT_BYTES_MAX, require_whole
 
 if TYPE_CHECKING:
     from raft_actors.kv.pickling.pickles import Reducer
@@ -48,6 +49,17 @@ _OTHER, _STR, _BYTES, _LIST, _OPAQUE = (bytes((kind,)) for kind in ValueKind)
 
 _LEAVES: Final = frozenset({type(None), bool, float, str, bytes})
 """Types whose values are always native."""
+
+# Facts of msgpack's format, with which a long list is coded without a loop in Python.
+_SHORT_LIST_MAX: Final = 15
+"""A list with up to this many elements has a header of one byte."""
+_LIST_16, _LIST_32 = 0xDC, 0xDD
+"""The first byte of a longer list. Its length follows, in 16 or 32 bits."""
+_LONG_HEADER_BYTES: Final = {_LIST_16: 3, _LIST_32: 5}
+_CONTAINER_MARKERS: Final = frozenset({*range(0x80, 0xA0), *range(0xDC, 0xE0)})
+"""The first bytes of all maps and lists."""
+_FLOAT_MARKER, _FLOAT_BYTES = b"\xcb", 9
+_NIL: Final = b"\xc0"
 
 
 def encode(value: Any, *, allow_pickle: bool = True, allow_handles: bool = True, value_bytes_max: int) -> Encoded:
@@ -187,13 +199,15 @@ def _stopping_at_finalizers(reducer: Reducer) -> Reducer:
 
 
 def _dumped(value: Any, reducer: Reducer) -> tuple[bytes, bool]:
-    """Returns the pickle, and whether it holds an object with a `__del__`."""
+    """Returns the pickle, and whether it should be loaded as a trial."""
     from raft_actors.kv.pickling import pickles  # noqa: PLC0415 - a caller with only native values is spared it
 
+    if (pickled := pickles.dumps_if_numeric_array(value)) is not None:
+        return pickled, False
     try:
-        return pickles.dumps(value, _stopping_at_finalizers(reducer)), False
-    except _HoldsFinalizer:
-        return pickles.dumps(value, reducer), True
+        return pickles.dumps(value, _stopping_at_finalizers(reducer)), True
+    except _HoldsFinalizer:  # the trial's copy would delete the original's files, or close its descriptors
+        return pickles.dumps(value, reducer), False
 
 
 def _pickled(value: Any, non_native: str, allow_handles: bool, value_bytes_max: int) -> bytes:
@@ -202,7 +216,7 @@ def _pickled(value: Any, non_native: str, allow_handles: bool, value_bytes_max: 
     from raft_actors.kv.pickling import library_types, pickles  # noqa: PLC0415 - as in `_dumped`
 
     try:
-        pickled, has_finalizer = _dumped(value, _reject_references if allow_handles else _reject_references_and_handles)
+        pickled, needs_trial = _dumped(value, _reject_references if allow_handles else _reject_references_and_handles)
     except _HoldsReference:
         raise TypeMismatch(
             "the value holds an ObjectRef, and a reference into Ray's object store is of no use after the process "
@@ -221,7 +235,7 @@ def _pickled(value: Any, non_native: str, allow_handles: bool, value_bytes_max: 
     if len(pickled) > value_bytes_max:
         raise VALUE_TOO_LARGE.of(size_bytes=len(pickled), size_bytes_max=value_bytes_max)
     try:
-        if not has_finalizer:  # the trial's copy would delete the original's files, or close its descriptors
+        if needs_trial:
             pickles.loads(pickled, is_trial=True)
     except Exception as failure:  # a value's own __setstate__ may raise anything
         raise TypeMismatch(
@@ -250,10 +264,9 @@ def _encode_native(value: Any) -> Encoded:
         if kind is bytes:
             return Encoded(_BYTES + value)
         if kind is list:
-            packer = msgpack.Packer(strict_types=True, default=_packable, autoreset=False)
-            for element in value:
-                packer.pack(element)
-            return Encoded(_LIST + packer.bytes())
+            packed = _pack(value)
+            header_bytes = _LONG_HEADER_BYTES.get(packed[0], 1)  # a list is stored without it, for appends
+            return Encoded(_LIST + memoryview(packed)[header_bytes:])
         return Encoded(_OTHER + _pack(value))
     except UnicodeEncodeError:
         raise InvalidArgument(f"the value holds a text with {HALF_CHARACTER}") from None
@@ -265,6 +278,8 @@ def _non_native_part(value: Any, value_bytes_max: int) -> str | None:
     The walk goes level by level, so that no deep or cyclic value can exhaust the stack or the memory."""
     level, count = [value], 0
     for _ in range(DEPTH_MAX):
+        if len(level) > _SHORT_LIST_MAX and _are_native_leaves(level):
+            return None
         below: list[Any] = []
         for element in level:
             kind = type(element)
@@ -292,6 +307,13 @@ def _non_native_part(value: Any, value_bytes_max: int) -> str | None:
     return f"more than {DEPTH_MAX} levels of lists, tuples and dicts"
 
 
+def _are_native_leaves(level: list[Any]) -> bool:
+    """A quick check for many elements, such as an embedding or token ids. False proves nothing."""
+    if type(level[0]) is int:
+        return set(map(type, level)) == {int} and min(level) >= INT64_MIN and max(level) <= INT64_MAX
+    return type(level[0]) in _LEAVES and set(map(type, level)) <= _LEAVES
+
+
 def _name_of(kind: type) -> str:
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
 
@@ -306,15 +328,32 @@ def _packable(value: Any) -> Any:
 
 
 def _elements(body: bytes) -> list[Any]:
+    """Decodes the body of a list, whose elements follow each other without a count."""
     if not body:
         return []
+    # For a long body, `require_whole` takes a step of Python for each element. Two ways avoid it. They are not tried
+    # for a list of containers, which often hold long lists themselves.
+    if len(body) > SHORT_BYTES_MAX and body[0] not in _CONTAINER_MARKERS:
+        count = len(body) // _FLOAT_BYTES
+        if body[::_FLOAT_BYTES] == _FLOAT_MARKER * count:  # only floats, so the missing header is known
+            floats: list[Any] = msgpack.unpackb(_LIST_32.to_bytes() + count.to_bytes(4) + body)
+            return floats
+        with suppress(ValueError):  # if only short lists are accepted within, no forged length can claim much memory
+            return _read_elements(body, inner_length_max=_SHORT_LIST_MAX)
     require_whole(body)
-    unpacker = msgpack.Unpacker(max_buffer_size=len(body), ext_hook=_extension_hook(1))
+    return _read_elements(body, inner_length_max=len(body))
+
+
+def _read_elements(body: bytes, inner_length_max: int) -> list[Any]:
+    unpacker = msgpack.Unpacker(
+        max_buffer_size=len(body) + len(_NIL), max_array_len=inner_length_max, ext_hook=_extension_hook(1)
+    )
     unpacker.feed(body)
-    elements = []
-    # Not list(unpacker), which silently drops a truncated last element.
-    while unpacker.tell() < len(body):
-        elements.append(unpacker.unpack())
+    elements = list(unpacker)
+    # The iteration silently drops a truncated last element. Such an element would swallow a further one.
+    unpacker.feed(_NIL)
+    if unpacker.unpack() is not None:
+        raise ValueError("a truncated element")
     return elements
 
 

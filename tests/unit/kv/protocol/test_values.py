@@ -7,14 +7,17 @@ pickled, unless `allow_pickle` is false.
 from __future__ import annotations
 
 import contextlib
+import copyreg
 import datetime
 import decimal
 import enum
 import logging
 import math
 import pickle
+import random
 import struct
 import threading
+import tracemalloc
 from collections import OrderedDict, defaultdict, namedtuple
 from typing import Any
 
@@ -26,8 +29,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.errors import InvalidArgument, PickleForbidden, TypeMismatch, ValueUnreadable
+from raft_actors.kv.pickling import pickles, type_rules
+from raft_actors.kv.protocol import values
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import DEPTH_MAX, LOGGED_MAX, _log_pickled, decode, encode
+from tests.campaigns.values import damaged, exactly, random_array, random_list
 from tests.support import error_cases
 from tests.support.strategies import CHARACTERS
 
@@ -346,6 +352,88 @@ class TestDamagedBytesAreOneNamedError:
     def test_a_pickle_whose_class_is_not_here_says_so(self) -> None:
         with pytest.raises(ValueUnreadable, match=r"no_such_module.*installed here"):
             decode(Encoded(b"\x04cno_such_module\nThing\n."))
+
+
+def read_one_by_one(data: bytes) -> Any:
+    """Decodes a stored list in the obvious way. Returns the class `ValueUnreadable` if the list is damaged."""
+    unpacker, elements = msgpack.Unpacker(max_buffer_size=len(data), ext_hook=values._extension_hook(1)), []
+    unpacker.feed(data[1:])
+    try:
+        while unpacker.tell() < len(data) - 1:
+            elements.append(unpacker.unpack())
+    except (ValueError, msgpack.UnpackException):
+        return ValueUnreadable
+    return elements
+
+
+class TestQuickWaysChangeNothing:
+    """A short form of tests/campaigns/values.py, which compares with another commit."""
+
+    @pytest.mark.long
+    def test_a_list_is_coded_as_if_element_by_element(self) -> None:
+        rng, outcomes = random.Random(1), set()
+        for _ in range(120):
+            value = random_list(rng)
+            try:
+                body = b"".join(native([element]).data[1:] for element in value)
+            except (TypeMismatch, InvalidArgument) as rejection:
+                outcomes.add(type(rejection))
+                with pytest.raises((TypeMismatch, InvalidArgument)):
+                    native(value)
+                continue
+            assert native(value).data == b"\x03" + body
+            for data in (b"\x03" + body, *damaged(rng, b"\x03" + body)):
+                try:
+                    found = decode(Encoded(data))
+                except ValueUnreadable:
+                    found = ValueUnreadable
+                assert exactly(found) == exactly(read_one_by_one(data)), data
+                outcomes.add(list if type(found) is list else found)
+        assert outcomes == {list, ValueUnreadable, TypeMismatch, InvalidArgument}
+
+    @pytest.mark.parametrize("odd", [2**63, -(2**63) - 1, Colour.RED, bytearray(1)], ids=repr)
+    @pytest.mark.parametrize("usual", [1, 0.5])
+    def test_one_odd_element_makes_a_long_list_opaque(self, usual: Any, odd: Any) -> None:
+        assert encode([usual] * 20 + [odd], value_bytes_max=MIB).kind is ValueKind.OPAQUE
+
+    @pytest.mark.parametrize("first", [b"", b"\x01"])
+    def test_forged_lengths_in_a_list_claim_little_memory(self, first: bytes) -> None:
+        forged = Encoded(b"\x03" + first + b"\xdc\xff\xff" * 100 + bytes(70_000))
+        tracemalloc.start()
+        try:
+            with pytest.raises(ValueUnreadable):
+                decode(forged)
+            assert tracemalloc.get_traced_memory()[1] < 2 * MIB
+        finally:
+            tracemalloc.stop()
+
+    def test_an_array_has_the_bytes_of_our_own_pickler(self) -> None:
+        rng = random.Random(1)
+        for array in (random_array(rng) for _ in range(100)):
+            assert encode(array, value_bytes_max=MIB).data[1:] == pickles.dumps(array), array.dtype
+
+    def test_an_array_that_came_through_ray_is_quick_too(self) -> None:
+        assert pickles.dumps_if_numeric_array(pickle.loads(pickle.dumps(np.ones(3, np.float32)))) is not None
+
+    def test_an_object_within_a_dtype_is_still_checked(self) -> None:
+        reference = type("ObjectRef", (), {"__module__": "ray._raylet"})()
+        titled = np.dtype((np.int32, {"all": (np.int32, 0, reference)}))
+        for dtype in (np.dtype("f4", metadata={"source": reference}), titled):
+            with pytest.raises(TypeMismatch, match="store the value itself"):
+                encode(np.zeros(3, dtype), value_bytes_max=MIB)
+
+    @pytest.mark.parametrize("kind", [np.ndarray, type(np.dtype(float))])
+    def test_a_rule_for_arrays_still_applies(self, kind: type, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(type_rules, "_USER_RULES", {})
+        monkeypatch.setattr(type_rules, "_REDUCERS", {})
+        type_rules.register_types(type_rules.TypeRule(kind, reject="store a list"))
+        with pytest.raises(TypeMismatch, match="store a list"):
+            encode(np.ones(3), value_bytes_max=MIB)
+
+    def test_a_registered_reducer_for_arrays_still_gets_its_trial(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setitem(copyreg.dispatch_table, np.ndarray, lambda _: (int, ("no number",)))
+        with pytest.raises(TypeMismatch, match="never read again"):
+            encode(np.ones(3), value_bytes_max=MIB)
 
 
 class TestEncoded:
