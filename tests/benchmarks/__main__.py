@@ -66,7 +66,7 @@ from tests.benchmarks.large_runs import (
     target_rows,
 )
 from tests.benchmarks.lone_round import run_lone_round
-from tests.benchmarks.micro import run_micro
+from tests.benchmarks.micro import run_micro, run_values
 from tests.benchmarks.network_trials import TRIALS
 from tests.benchmarks.publish import PUBLISHABLE, in_table_order
 from tests.benchmarks.recording_cost import run_observed_store, run_recording_cost
@@ -145,10 +145,12 @@ def lone_round(durable: bool, record: Path | None) -> None:
 
 @main.command(cls=Question)
 @_base_option()
-def micro(base: str | None) -> None:
+@click.option("--values", is_flag=True, help="Instead, whole calls with lists and arrays, on a store in memory.")
+def micro(base: str | None, values: bool) -> None:
     """CPU time of each step of a put and a get, without Ray, network or disk."""
     with compared_trees(base) as trees:
-        click.echo(f"Microseconds of CPU time:\n{_text(run_micro(trees))}")
+        rows = run_values(trees, reached) if values else run_micro(trees)
+    click.echo(f"Microseconds of CPU time:\n{_text(rows)}")
 
 
 @main.command(cls=Question)
