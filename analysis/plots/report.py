@@ -88,8 +88,8 @@ FAULTS_NOTE: Final = (
     "campaigned, until one led, and until it had answered a write. longest: the slowest operation meanwhile."
 )
 STALLS_NOTE: Final = (
-    "Times in which a process had work due, and did not do it. A stall without an explanation is a disturbance, most "
-    "often by other programs on the machine."
+    "Times in which a process had work due, and did not do it, or in which a disk took that long for one sync. A stall "
+    "without an explanation is a disturbance, most often by other programs on the machine."
 )
 CHANGES_NOTE: Final = (
     "reason: what the former and the new leader have recorded. gap: as for faults, between the answers at "

@@ -352,11 +352,21 @@ def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
         return [f"{missing} Then run: raft-analysis report {path}"], True
     latencies = analysis.summary(run, "fault", include_failed=True)
     lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
-    if latencies["warning"].notna().any():
-        lines.append("This machine was busy, which has raised these latencies. The report has the evidence.")
+    lines += _disturbance_lines(run, latencies.dropna(subset="warning")["fault"].tolist())
     lines += ["", "The tail (the slowest 1 %): its mean latency, and what that was made of", *_tail_lines(run)]
     lines += ["", *_failover_lines(run), VERDICTS[verdict.judgement], *verdict.limits]
     return lines, verdict.judgement is not Judgement.ILLEGAL
+
+
+def _disturbance_lines(run: analysis.Run, disturbed: Sequence[str]) -> Iterator[str]:
+    """Yields one line if rows of the latencies are `disturbed`. It says what stalled, and when."""
+    from raft_actors.analysis.stats.disturbances import warnings_of_steps  # it needs pandas
+
+    if disturbed:
+        ops = run.ops[run.ops["fault"].isin(disturbed)]
+        (evidence,) = warnings_of_steps(run, ops, steps=0, step_count=1)["evidence"]
+        rows = " and ".join(f'"{fault}"' for fault in disturbed)
+        yield f"This machine has disturbed the {'rows' if disturbed[1:] else 'row'} {rows}: {evidence}."
 
 
 def _tail_lines(run: analysis.Run) -> Iterator[str]:

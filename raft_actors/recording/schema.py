@@ -40,6 +40,8 @@ HOST_STOP: Final = "host_stop"
 """The kinds of the events with which a process begins and ends to serve as a host of entities."""
 STALL: Final = "stall"
 """The kind of the event at the end of a stall. Its details are the `process`, `ms` and `cpu_ms` (process.py)."""
+DISK: Final = "disk"
+"""The `process` of a stall in which a member's log waited for its disk."""
 STALL_MS_MIN: Final = 250
 """Shorter stalls are not recorded. One of this length delays over 1 % of a step of 20 s, and so decides its p99."""
 STALLS_SINCE_FORMAT: Final = 14

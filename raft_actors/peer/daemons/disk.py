@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from operator import methodcaller
 from typing import TypeAlias
 
@@ -26,6 +27,7 @@ from raft_actors.peer.daemons.file_check import FileCheck
 from raft_actors.peer.daemons.queues import Queues
 from raft_actors.peer.disk.schedule import DiskSchedule, in_groups
 from raft_actors.peer.disk_faults import WriteWatch
+from raft_actors.recording.schema import DISK, STALL, STALL_MS_MIN
 from raft_actors.storage.interface import Storage
 
 
@@ -40,6 +42,7 @@ class DiskDaemon:
         file_check: FileCheck,
         watch: WriteWatch,
         finish_sync: Callable[[float], None],
+        note: Callable[[str, dict[str, object]], None],
     ) -> None:
         self._storage = storage
         self._queues = queues
@@ -47,6 +50,8 @@ class DiskDaemon:
         """Encloses each call of the storage: any of them that hangs holds up the log."""
         self._finish_sync = finish_sync
         """Follows each sync, and waits if a slow disk is injected (`Environment.finish_sync`)."""
+        self._note = note
+        """Records an event of the member."""
         self._schedule = schedule
         self._file_check = file_check
         self.write_count, self.write_s = 0, 0.0
@@ -65,7 +70,8 @@ class DiskDaemon:
             if self._schedule.is_mark_due(time.monotonic()) or (is_stopping and not self._schedule.is_marked):
                 began_s = time.monotonic()
                 with self._watch:
-                    self._storage.mark_synced()
+                    with self._noting_a_stall():
+                        self._storage.mark_synced()
                     self._finish_sync(began_s)
                 self._schedule.marked()
             if is_stopping:
@@ -96,7 +102,7 @@ class DiskDaemon:
                 self._write_group(work)
 
     def _compact(self, compact: Compact) -> None:
-        with self._watch:
+        with self._watch, self._noting_a_stall():
             self._storage.compact(compact.to)
         self._schedule.compacted()
         self._queues.inbox.put(methodcaller("compacted", self._storage.log_bytes))
@@ -105,13 +111,22 @@ class DiskDaemon:
         """Write and sync the group, then tell the engine that its last write, and so every earlier one, is durable."""
         began_s = time.monotonic()
         with self._watch:
-            self._storage.write([record for write in group for record in write.records])
+            with self._noting_a_stall():
+                self._storage.write([record for write in group for record in write.records])
             self._finish_sync(began_s)
         ended_s = time.monotonic()
         self._schedule.wrote(ended_s)
         self.write_count, self.write_s = self.write_count + 1, self.write_s + ended_s - began_s
         seq, log_bytes = group[-1].seq, self._storage.log_bytes
         self._queues.inbox.put(lambda engine: engine.written(seq, log_bytes))
+
+    @contextmanager
+    def _noting_a_stall(self) -> Iterator[None]:
+        """Encloses a call that syncs, but not the wait of an injected slow disk: the run has that as a fault."""
+        began_s, cpu_began_s = time.monotonic(), time.thread_time()
+        yield
+        if (ms := round(1000 * (time.monotonic() - began_s))) >= STALL_MS_MIN:
+            self._note(STALL, {"process": DISK, "ms": ms, "cpu_ms": round(1000 * (time.thread_time() - cpu_began_s))})
 
 
 Writer: TypeAlias = Daemon | threading.Event

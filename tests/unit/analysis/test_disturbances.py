@@ -6,6 +6,7 @@ The runs have three steps of 10 s: without a fault, with 1 % of drops, and with 
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,8 +15,10 @@ from raft_actors import analysis
 from raft_actors.analysis import wording
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.faults import attach_sets
 from raft_actors.analysis.stats.outages import distributions
 from raft_actors.faults import Plan
+from raft_actors.kv.cli.demo_run import describe_run
 from tests.support.analysis.runs import MS, S, event, fault, labels_of, legend_of, network_fault, op, run_of
 
 pytestmark = pytest.mark.long
@@ -69,6 +72,43 @@ def test_a_stall_disturbs_its_step_and_its_gap_in_the_table_the_figures_and_the_
     assert "4.7 s (disturbed by a stall)" in findings
 
 
+@pytest.mark.parametrize(
+    ("other", "evidence"),
+    [
+        (stall(35, 900), "the disk of member 1 stalled for 700 ms at 12.3 s"),
+        (stall(13, 420), "the peer of member 1 stalled for 420 ms at 12.6 s"),
+        (
+            stall(13, 800, member=0),
+            "the peer of member 0 stalled for 800 ms at 12.2 s; the disk of member 1 stalled for 700 ms at 12.3 s",
+        ),
+        (
+            stall(12.4, 300),
+            "the disk of member 1 stalled for 700 ms at 12.3 s; the peer of member 1 stalled for 300 ms at 12.1 s",
+        ),
+    ],
+    ids=["alone", "its peer was stopped", "another peer was", "its peer was, but too briefly"],
+)
+def test_the_report_names_a_stalled_disk(other: dict[str, Any], evidence: str) -> None:
+    run = sweep(blocking_driver({123: 700}), [stall(13, 700, "disk"), other])
+    assert any(finding.text.endswith(f"0.01” were disturbed: {evidence}.") for finding in was_anything_slow(run))
+
+
+def test_the_demo_names_a_stalled_disk_and_its_rows_in_one_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stalls = [stall(10.2, 470, "disk"), stall(10.2, 460, "disk", member=2), stall(35, 900, "disk")]
+    run = sweep(events=stalls)
+    attach_sets(run.ops, run)
+    monkeypatch.setattr(analysis, "load_run", lambda _: run)
+    for name in ("close_run", "write_report"):
+        monkeypatch.setattr(analysis, name, lambda *_: None)
+    lines, _ = describe_run("run", tmp_path / "report.html")
+    assert [line for line in lines if "disturbed" in line] == [
+        'This machine has disturbed the rows "none" and "drop request=0.01 reply=0.01": '
+        "the disk of member 1 stalled for 470 ms at 9.7 s (and 1 shorter stall)."
+    ]
+
+
 def test_a_quiet_run_has_no_warning() -> None:
     assert warnings_of(sweep()) == ["", "", ""]
     assert "warning" not in wording.table(analysis.summary(sweep(), "fault"))
@@ -90,6 +130,12 @@ def test_a_quiet_run_has_no_warning() -> None:
         (stall(14.05, 2000), fault(12, 13, "pause"), True),
         (stall(14.05, 2000), fault(12, 14, "isolate"), True),
         (stall(14.05, 2000, "driver", None, cpu_ms=1900), fault(12, 14, "pause"), True),
+        (stall(13, 470, "disk"), fault(1, 2, "pause"), True),
+        (stall(13, 470, "disk"), network_fault(12, 14, Plan().slow_disk(1, 500), "1"), False),
+        (stall(13, 470, "disk"), network_fault(12, 14, Plan().slow_disk(1, 50), "1"), True),
+        (stall(13, 470, "disk", member=0), network_fault(12, 14, Plan().slow_disk(1, 500), "1"), True),
+        (stall(14.05, 2000, "disk"), fault(12, 14, "pause") | {"params": {"only": "peer"}}, False),
+        (stall(14.05, 2000, "disk"), fault(12, 14, "pause") | {"params": {"only": "server"}}, True),
     ],
 )
 def test_a_stall_is_explained_by_its_own_work_or_by_a_fault_of_that_process_at_that_time(
