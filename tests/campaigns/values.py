@@ -82,7 +82,8 @@ def random_array(rng: random.Random) -> Any:
         array = pickle.loads(pickle.dumps(array, 5))  # as in a task that got it through Ray
     if shape and array.dtype.char not in "gG":
         array = rng.choice((array, array.T, array[::2], array[::-1]))
-    array.flags.writeable = rng.random() < 0.7
+    if rng.random() < 0.3:
+        array.flags.writeable = False
     return array
 
 
@@ -106,7 +107,7 @@ def exactly(value: Any) -> Any:
     if type(value) is np.ndarray:
         content = value.tolist() if value.dtype.hasobject else value.tobytes().hex()
         return value.dtype, value.shape, value.strides, value.flags.writeable, content
-    return value
+    return (type(value), str(value)) if isinstance(value, Exception) else value
 
 
 def _attempt(call: Callable[[], Any]) -> Any:
