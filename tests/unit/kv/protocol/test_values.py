@@ -370,9 +370,10 @@ class TestQuickWaysChangeNothing:
     """A short form of tests/campaigns/values.py, which compares with another commit."""
 
     @pytest.mark.long
-    def test_a_list_is_coded_as_if_element_by_element(self) -> None:
+    def test_a_list_is_coded_as_if_element_by_element(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("tests.campaigns.values.LONG_LENGTHS", (1536,))
         rng, outcomes = random.Random(1), set()
-        for _ in range(120):
+        for _ in range(400):
             value = random_list(rng)
             try:
                 body = b"".join(native([element]).data[1:] for element in value)
