@@ -61,7 +61,7 @@ from raft_actors.protocol.batches import Unreadable
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
-    AttemptKey,
+    Attempt,
     Done,
     Query,
     QueryAnswer,
@@ -463,12 +463,14 @@ class Server:
             reply(ANSWER.encode(Unreadable()))
             return
         self._callers.add(attempt.key[0], self._ports.now_ms())
-        answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt.key)
+        answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt)
         ticket = self._ticket(lambda outcome: answer(outcome, self._apply_began_s))
         try:
             if self.applier is None:
                 self._ended.add(attempt.key)
                 self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
+            elif (kept := self._slow_attempts.get(attempt, self._cluster_id)) is not None:
+                self._waits.end(ticket, kept)
             else:
                 self.applier.submit(ticket, attempt, self._ports.now_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
@@ -572,7 +574,7 @@ class Server:
         self._deliver()
 
     def _answerer(
-        self, reply: Reply, codec: Codec[Any], times: RequestTimes, count: int, attempt: AttemptKey | None = None
+        self, reply: Reply, codec: Codec[Any], times: RequestTimes, count: int, attempt: Attempt | None = None
     ) -> Callable[..., None]:
         """Returns the callback that ends a call of `count` operations, which begins now. Its `ready_s` is when the
         server got the committed entry or the read index, if the call has waited for one."""

@@ -94,6 +94,14 @@ class Group(SteppedGroup):
         application.deliver()
         return submitted
 
+    def expire(self, number: int) -> None:
+        """The deadlines of all callers that wait at this member's application pass."""
+        member = self._member(number)
+        assert member.application is not None, f"member {number} has no application"
+        assert member.applier is not None, f"member {number} has no state"
+        member.applier.expire(NEVER_MS)
+        member.application.deliver()
+
     def read(self, number: int) -> Pending[ReadAnswer]:
         """Verify authority at this member (dissertation §6.4)."""
         read = Pending[ReadAnswer]()

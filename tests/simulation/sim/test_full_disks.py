@@ -161,6 +161,19 @@ def test_one_full_disk_costs_no_write_and_its_member_catches_up(leads: bool) -> 
     assert store.pressures == [Pressure.OK] * 3
 
 
+def test_a_write_whose_entry_no_follower_can_store_names_the_full_disks() -> None:
+    """The leader appends the entry before it hears of the second full disk. Only the peer can tell a retry why."""
+    store = Store()
+    first, second = set(store.world.members) - {store.leader}
+    store.fill([first])
+    store.wait(1.5)
+    store.fill([second])
+    store.until(lambda: store.engine(second).capacity.pressure > Pressure.LOW, step_us=2_000)
+    with pytest.raises(DiskFull) as raised:
+        store.put(VALUE * 30)
+    assert raised.value.outcome == "unknown"
+
+
 def test_deletes_pass_and_heal_after_another_program_has_filled_every_disk() -> None:
     store = Store()
     for _ in range(80):

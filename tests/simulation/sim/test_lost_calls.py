@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from raft_actors import simulate
 from raft_actors.analysis.checker.history import Outcome
 from raft_actors.client.batcher import Batcher
 from raft_actors.faults.model.rules import Part
@@ -95,3 +96,21 @@ def test_slow_disks_cause_few_repeats(members: int, disk_us: tuple[int, int], mo
     monkeypatch.setattr(CallWindow, "take_lost", lambda *_: [])
     for method, count in OpenLoop(members, disk_us=disk_us).calls.items():
         assert calls[method] <= 1.2 * count, method
+
+
+@pytest.mark.parametrize("is_reply_lost", [False, True], ids=["the attempt is in flight", "it has been answered"])
+def test_the_repeats_of_a_slow_put_take_no_log_entry(is_reply_lost: bool) -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        for number in range(20):
+            store.put("quick", number)
+        for member in range(3):
+            sim.faults.slow_disk(member, 300)
+        lossy = sim.faults.drop(reply=float(is_reply_lost), method="submit")
+        put = store.submit_put("slow", 0)
+        sim.sleep(0.35)
+        sim.faults.remove(lossy)
+        put.result()
+        sim.sleep(1)
+    assert sim.run.ops["attempts"].iloc[-1] > 1
+    assert sim.run.logs["last_index"].max() == sim.run.ops["log_index"].iloc[-2] + 1

@@ -1,15 +1,17 @@
-"""A slow query runs once, however often its client repeats it."""
+"""A slow query runs once, and a slow write takes one log entry, however often their client repeats them."""
 
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 
 import pytest
 
 from raft_actors.application.reads import SLOW_ANSWER_BYTES_MAX, SLOW_ANSWERS_MAX, SLOW_QUERY_S, SlowAnswers
+from raft_actors.application.slow_attempts import BATCHES_MAX, RESULT_BYTES_MAX, SLOW_US, SlowAttempts
 from raft_actors.core.types import LogIndex
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, Unknown, encode_query
-from tests.support.application.builders import Journal
+from tests.support.application.builders import Journal, attempt, done
 from tests.unit.application.running import LONG_MS, Pair, found, run_with_actor
 
 
@@ -55,3 +57,25 @@ def test_only_the_newest_answers_are_kept(size_bytes: int, kept_count: int) -> N
     for number in numbers:
         answers.note(query(number), slow, SLOW_QUERY_S)
     assert [number for number in numbers if answers.get(query(number))] == list(numbers[-kept_count:])
+
+
+SLOW_DONE = replace(done(b"1", 1), cluster_id=b"cluster", apply_us=SLOW_US)
+
+
+def test_a_slow_writes_answer_is_only_for_the_same_bytes_in_the_same_cluster() -> None:
+    attempts = SlowAttempts()
+    attempts.note(attempt(1, b"slow"), SLOW_DONE)
+    attempts.note(attempt(2, b"quick"), replace(SLOW_DONE, apply_us=SLOW_US - 1))
+    assert attempts.get(attempt(1, b"slow", number=2), b"cluster") == SLOW_DONE
+    assert attempts.get(attempt(1, b"slow", number=2), b"restored") is None
+    assert attempts.get(attempt(1, b"other", number=2), b"cluster") is None
+    assert attempts.get(attempt(2, b"quick", number=2), b"cluster") is None
+
+
+@pytest.mark.parametrize(("size_bytes", "kept_count"), [(0, BATCHES_MAX), (RESULT_BYTES_MAX // 2, 2)])
+def test_only_the_newest_answers_to_writes_are_kept(size_bytes: int, kept_count: int) -> None:
+    attempts, slow = SlowAttempts(), replace(SLOW_DONE, results=bytes(size_bytes))
+    noted = [attempt(sequence) for sequence in range(1, kept_count + 3)]
+    for each in noted:
+        attempts.note(each, slow)
+    assert [each for each in noted if attempts.get(each, b"cluster")] == noted[-kept_count:]
