@@ -34,6 +34,8 @@ HEAVY_LOSS_REPEATS_MAX: Final = 5
 likelier than overload."""
 SPARE_REPEATS: Final = 12
 """Further repeats, which the recent callers of a server divide among them. In a larger crowd, nobody gets one."""
+EXTRA_LOOKUP_MS: Final = 40
+"""A silent leader's callers together send it one extra lookup in this time. More would swamp it if it is only busy."""
 FIRST_LOSS_MS: Final = 40
 """Without a recent loss, no call is repeated sooner. A busy machine often delays an answer nearly as long."""
 PEAK_REMEMBERED_MS: Final = 5_000
@@ -254,6 +256,11 @@ class SpareRepeats:
             self._callers.add(caller_count, now_ms)
             self._counted_until_ms = now_ms + CALLER_REMEMBERED_MS
 
+    @property
+    def caller_count(self) -> int:
+        """0 until a server has reported it."""
+        return self._callers.value
+
     def count(self, now_ms: int) -> int:
         """An idle client has none, because the servers have stopped counting it."""
         return SPARE_REPEATS // self._callers.value if now_ms < self._counted_until_ms else 0
@@ -371,6 +378,12 @@ class ServerPace:
         elif repeat_count >= own_count:  # a long wait for a quorum only shows that the members lose calls too
             wait_ms = max(wait_ms, round(QUEUED_FACTOR * self._costliest.value))
         return call.began_ms + wait_ms + len(call.data) // BYTES_PER_MS
+
+    def allows_extra_lookup(self, since_last_ms: int) -> bool:
+        """Whether a lookup may leave without a slot. A client that has yet to learn the number of callers may be one of
+        a crowd, and sends none."""
+        caller_count = self._spares.caller_count
+        return not self.is_busy and caller_count > 0 and since_last_ms >= caller_count * EXTRA_LOOKUP_MS
 
     def repeated(self, call: ServerCall) -> None:
         """Record a quick repeat."""

@@ -114,14 +114,19 @@ class Slots(Generic[C]):
         self._times = ResponseTimes()
 
     @property
+    def is_exhausted(self) -> bool:
+        """Whether so many calls are open that not even a probe may begin."""
+        return len(self._open) >= self._pending_max
+
+    @property
     def is_full(self) -> bool:
         """Whether a further call would be a probe, or one open call too many."""
-        return len(self.calls) >= self.open_max or len(self._open) >= self._pending_max
+        return len(self.calls) >= self.open_max or self.is_exhausted
 
     @property
     def next_probe_ms(self) -> int | None:
         """When the next probe may be sent while the slots are full; None: not until a call ends."""
-        if len(self._open) >= self._pending_max:
+        if self.is_exhausted:
             return None
         return max(self._probe_at_ms, *(call.overdue_at_ms for call in self.calls.values()))
 

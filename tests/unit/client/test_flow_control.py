@@ -300,6 +300,37 @@ class TestLookups:
         [lookup] = [call for call in rig.calls if call.member_id == 1]
         assert lookup.patient_until_ms - lookup.began_ms == rig.limits.attempt_ms
 
+    @staticmethod
+    def cut_off(caller_count: int, *took_ms: int) -> tuple[Rig, int]:
+        """The calls to the leader get lost, and the followers answer."""
+        rig = answer_after(TestSpareRepeats.among(caller_count), *took_ms)
+        rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
+        return rig, rig.submit(timeout_ms=600_000)
+
+    @pytest.mark.parametrize("cut_ms", [1_500, 2_200, 3_000, 10_000])
+    def test_the_leader_is_found_within_a_second_after_a_cut(self, cut_ms: int) -> None:
+        rig, number = self.cut_off(16)
+        rig.pass_time(cut_ms)
+        rig.effect = lambda _: "deliver"
+        rig.pass_time(1_000)
+        assert number in rig.outcomes
+
+    @pytest.mark.parametrize(
+        ("caller_count", "took_ms"),
+        [pytest.param(64, [], id="a crowd"), pytest.param(0, [], id="no count"), pytest.param(16, [250], id="slow")],
+    )
+    def test_a_leader_that_may_be_busy_gets_no_extra_lookup(self, caller_count: int, took_ms: list[int]) -> None:
+        rig, _ = self.cut_off(caller_count, *took_ms)
+        rig.pass_time(3_500)
+        lookups = [call for call in rig.calls if (call.kind, call.member_id) == (OperationKind.CONTACT, 0)]
+        assert len(lookups) == rig.limits.calls_in_flight_max
+
+    @pytest.mark.long
+    def test_the_extra_lookups_are_bounded(self) -> None:
+        rig, _ = self.cut_off(16)
+        rig.pass_time(150_000)
+        assert [call.member_id for call in rig.calls].count(0) == 1 + rig.limits.calls_overdue_max
+
     def test_a_frozen_member_gets_few_lookups_and_a_bounded_number(self) -> None:
         rig, _ = self.with_member_1_silent(None)
         rig.pass_time(2_000)
