@@ -39,6 +39,8 @@ class SlowAttempts:
         self._kept: dict[tuple[ClientId, int], _Kept] = {}
         """By client id and sequence, oldest first."""
         self._result_bytes = 0
+        self._latest: tuple[tuple[ClientId, int], Done] | None = None
+        """The latest answer, however quick. The repeats that have joined its attempt are answered next."""
 
     def get(self, attempt: Attempt, cluster_id: bytes | None) -> Done | None:
         """Returns the kept answer to this attempt's batch, unless it is from before a restore."""
@@ -49,13 +51,17 @@ class SlowAttempts:
 
     def note(self, attempt: Attempt, done: Done) -> Done:
         """Returns the answer, with the batch's earlier attempt if that was slower."""
-        took_us = done.wait_us + done.apply_us
-        earlier = self.get(attempt, done.cluster_id)
+        batch, took_us = attempt.key[:2], done.wait_us + done.apply_us
+        if self._latest is not None and self._latest[0] == batch and self._latest[1].index == done.index:
+            earlier: Done | None = self._latest[1]
+        else:
+            earlier = self.get(attempt, done.cluster_id)
         if earlier is not None and earlier.wait_us + earlier.apply_us > took_us:
             slow = SlowAttempt(index=earlier.index, wait_us=earlier.wait_us, apply_us=earlier.apply_us)
             return replace(done, earlier=slow)
-        if took_us >= SLOW_US and attempt.key[:2] not in self._kept:
-            self._kept[attempt.key[:2]] = _Kept(xxh3_64_intdigest(attempt.batch), done)
+        self._latest = batch, done
+        if took_us >= SLOW_US and batch not in self._kept:
+            self._kept[batch] = _Kept(xxh3_64_intdigest(attempt.batch), done)
             self._result_bytes += len(done.results)
             while len(self._kept) > BATCHES_MAX or self._result_bytes > RESULT_BYTES_MAX:
                 self._result_bytes -= len(self._kept.pop(next(iter(self._kept))).done.results)
