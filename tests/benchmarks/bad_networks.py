@@ -34,7 +34,8 @@ class Row(NamedTuple):
     """A name of `TRIALS`, or several with spaces between them."""
     figure: str
     must: float | None = None
-    """How many times better than the base the figure must be. The base is 1c03e02e, release 2.5.0.
+    """How many times better than the base the figure must be. The base is 1c03e02e, release 2.5.0, except for
+    the rows of `SINCE_3_0`.
     None: `RATE_MUST` for a rate, and otherwise `OTHER_MUST`."""
     aim: float = 1
 
@@ -48,6 +49,10 @@ FAR_TAIL: Final = (
     Row("10 % loss, one put after another, five members: p99.9, ms", "five-members", "p99.9", 3, 8),
     Row("10 % loss, 4 clients with 2 operations a second each: p99.9, ms", "slow-clients", "p99.9", 2.5, 6),
     Row("20 % loss, 16 clients with 10 operations a second each: p99, ms", "crowd-20", "p99"),
+)
+SINCE_3_0: Final = (  # their base is cb169118
+    Row("disks that suddenly take 300 ms: the longest put, ms", "slowed-disks", "slowest", 1.8, 2),
+    Row("a cut of 1 to 3 s from the leader: the longest wait after it, ms", "short-cut", "slowest", 2, 4),
 )
 ROWS: Final = (
     *FAR_TAIL,
@@ -80,6 +85,7 @@ ROWS: Final = (
     Row("overload at 45 ms: puts a second in the last 10 s", "collapse", "last rate"),
     Row("the same, with three members", "collapse-3", "last rate"),
     Row("the same: lookups of the leader", "collapse-3", "lookups"),
+    Row("overload at 45 ms, of the leader alone: puts a second in the last 10 s", "collapse-leader", "last rate"),
     *(
         Row(f"{count} clients, overload at {what}", f"{trial}-{count}", figure)
         for count in network_trials.FEW_CLIENTS
@@ -99,6 +105,7 @@ ROWS: Final = (
     Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
     Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
+    *SINCE_3_0,
     Row("a follower fetches 256 MiB under 10 % loss: the slowest seed, s", "snapshot-10", "slowest"),
     Row("the same for 128 MiB under 20 % loss", "snapshot-20", "slowest"),
     Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99"),

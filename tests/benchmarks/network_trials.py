@@ -168,10 +168,10 @@ class Trial:
         self.sim._world.call = counted  # type: ignore[assignment]
         return methods
 
-    def overload(self, call_ms: float, rng: Random) -> None:
-        self.queue_calls(lambda _: call_ms * rng.uniform(0.5, 1.5))
+    def overload(self, call_ms: float, rng: Random, *, only_leader: bool = False) -> None:
+        self.queue_calls(lambda _: call_ms * rng.uniform(0.5, 1.5), only_leader=only_leader)
 
-    def queue_calls(self, cost_ms: Callable[[bytes], float]) -> None:
+    def queue_calls(self, cost_ms: Callable[[bytes], float], *, only_leader: bool = False) -> None:
         """Gives each server one processor, which takes the clients' calls in order, each for `cost_ms` of its bytes.
 
         `Durations.step_ms` cannot do that, because the simulator's calls do not wait for each other.
@@ -183,8 +183,9 @@ class Trial:
             free_us[server] = max(free_us.get(server, 0), timeline.now_us) + cost_us
             timeline.after(free_us[server] - timeline.now_us, server, receive, method, data, *rest)
 
-        for member in self.sim._world.members.values():
-            server: Any = member.application
+        members: dict[Any, Any] = self.sim._world.members
+        for member_id in [self.sim.faults.pick("leader")] if only_leader else members:
+            server = members[member_id].application
             server.receive = partial(enqueue, server, server.receive)
 
 
@@ -300,7 +301,9 @@ def failover(seed: int, count: int = FAILOVERS) -> Figures:
     return behind_the_first(loads)
 
 
-def overload(members: int, call_ms: float, share: float, seed: int, clients: int = BUSY_CLIENTS) -> Figures:
+def overload(
+    members: int, call_ms: float, share: float, seed: int, clients: int = BUSY_CLIENTS, *, only_leader: bool = False
+) -> Figures:
     """Each client makes one put after another. Suddenly each call costs a server `call_ms`, for 30 s."""
     with simulated(seed, members, clients) as trial:
         sim, load = trial.sim, trial.new_load()
@@ -308,7 +311,7 @@ def overload(members: int, call_ms: float, share: float, seed: int, clients: int
         calm_s = 0.6 if share else 0.1  # long enough for most clients to notice the loss
         tasks = [sim.spawn(load.one_by_one(store, calm_s + 30)) for store in trial.stores]
         sim.sleep(calm_s)
-        trial.overload(call_ms, Random(seed))
+        trial.overload(call_ms, Random(seed), only_leader=only_leader)
         began_s, calls = sim.now_s, trial.count_calls()
         sim.gather(*tasks)
         rates = {"rate": load.rate(began_s, began_s + 30), "last rate": load.rate(began_s + 20, began_s + 30)}
@@ -373,6 +376,35 @@ def paused_leader(seed: int) -> Figures:
         trial.sim.faults.pause("leader", for_s=3)
         trial.steady(3)
         return {"calls": len(calls)}
+
+
+def slowed_disks(seed: int, count: int = 20) -> Figures:
+    """After 6 s of quick puts, each sync suddenly takes 300 ms, so the client repeats calls that are not lost."""
+    with simulated(seed) as trial:
+        trial.new_load().blocking(trial.store, 6, ["put"])
+        for member in range(3):
+            trial.sim.faults.slow_disk(member, 300)
+        (load := trial.new_load()).counted(trial.store, count, ["put"])
+        return {"slowest": max(load.took_ms)}
+
+
+def short_cut(seed: int, cuts_ms: Sequence[int] = range(1_000, 3_001, 100)) -> Figures:
+    """One of 16 clients loses its requests to the leader, while the followers answer it. The figure is how long its put
+    still takes once the link is back, after the worst of these cuts."""
+    waits_ms = []
+    for cut_ms in cuts_ms:
+        with simulated(seed, clients=15) as trial:
+            sim, store = trial.sim, trial.sim.connect(label="cut")
+            trial.new_load().counted(store, 20, ["put"])
+            sim.faults.drop(request=1, src="cut", dst=sim.faults.pick("leader"))
+            put = store.submit_put("key", VALUE, timeout_s=30)
+            sim.sleep(cut_ms / 1000)
+            assert not put.done()
+            sim.faults.heal()
+            healed_s = sim.now_s
+            put.result()
+            waits_ms.append(1000 * (sim.now_s - healed_s))
+    return {"slowest": max(waits_ms)}
 
 
 def lagging_follower(size_mib: int, share: float, seed: int, slice_bytes: int = 8 * MIB) -> Figures:
@@ -495,6 +527,9 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "slow-disks": partial(slow_disks, (5, 300)),
     "steady-disks": partial(slow_disks, (100, 150)),
     "paused-leader": paused_leader,
+    "slowed-disks": slowed_disks,
+    "short-cut": short_cut,
+    "collapse-leader": partial(overload, 3, 45, 0, only_leader=True),
     "snapshot-10": partial(lagging_follower, 256, 0.1),
     "snapshot-20": partial(lagging_follower, 128, 0.2),
     "ray": on_ray,
