@@ -103,6 +103,8 @@ class LogFile:
     """Size in bytes; 0 for the file that is being written."""
     before: EntryId
     """The entry before its first record."""
+    end: Position = LOG_START
+    """Where the next file continues this one; `LOG_START` while there is no next file."""
 
 
 def first_needed(files: Sequence[LogFile], to: LogIndex) -> int:
@@ -189,6 +191,9 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     Raises `LogDamaged` (file, offset, index), `StorageError`, or OSError from the disk.
     """
     numbers = segment_numbers(directory)
+    names = directory.files.list_names(directory.descriptor)
+    rewrites = sorted(name for name in names if name.endswith(SEGMENT_SUFFIX + UNFINISHED_SUFFIX))
+    _require_last_segment(directory, max(numbers, default=0), rewrites)
     found = find_snapshot(directory)
     log = RecoveredLog(number=max(numbers, default=0), snapshots=found)
     after_head: list[SegmentHeader] = []  # the headers of half-created files, whose opening is incomplete
@@ -227,9 +232,15 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     log.files = [each for each in log.files if each.number <= log.continues.segment]
     kept = {each.number for each in log.files}
     log.void = [segment_name(number) for number in numbers if number not in kept]
-    names = directory.files.list_names(directory.descriptor)
-    log.void += sorted(name for name in names if name.endswith(SEGMENT_SUFFIX + UNFINISHED_SUFFIX))
+    log.void += rewrites
     return log
+
+
+def _require_last_segment(directory: DataDirectory, highest: int, rewrites: list[str]) -> None:
+    """Raises `LogDamaged` if an unfinished rewrite (wal.py) shows that there was a segment beyond the highest."""
+    for name in (each.removesuffix(UNFINISHED_SUFFIX) for each in rewrites):
+        if (match := _SEGMENT_NAME.fullmatch(name)) and int(match[1]) > highest:
+            raise damaged(directory.path, name, 0, 0, "deleted, and its member ended before it had written it again")
 
 
 def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[Segment]) -> None:
@@ -407,6 +418,7 @@ class _Walk:
         if (self._at, self._chain) != (limit.offset, limit.chain):
             why = f"segment {limit.segment} up to byte {limit.offset} was synced, says the file that continues it"
             raise self._damaged(self._at if broken_at is None else broken_at, why)
+        self._log.files[-1].end = limit
 
     def to_end(self, synced_offset: int) -> None:
         """Replay the newest file. Broken bytes at its end are torn, unless a mark follows them, or they are before
