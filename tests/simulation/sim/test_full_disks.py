@@ -70,10 +70,10 @@ class Store:
     def files(self, member: MemberId) -> FaultyFiles:
         return self.world.members[member].disk.files
 
-    def do(self, request: StoreRequest[Any]) -> Any:
+    def do(self, request: StoreRequest[Any], timeout_ms: int = 10_000) -> Any:
         client, results = self.world.clients[0], list[Result]()
-        deadline_ms = client.clock.now_ms() + 10_000
-        operation = Operation(request.kind, request.data, 10_000, deadline_ms, results.append)
+        deadline_ms = client.clock.now_ms() + timeout_ms
+        operation = Operation(request.kind, request.data, timeout_ms, deadline_ms, results.append)
         operation.is_exempt = request.is_exempt
         client.begin_operation(operation)
         self.until(lambda: bool(results), step_us=2_000)
@@ -161,7 +161,8 @@ def test_one_full_disk_costs_no_write_and_its_member_catches_up(leads: bool) -> 
     assert store.pressures == [Pressure.OK] * 3
 
 
-def test_a_write_whose_entry_no_follower_can_store_names_the_full_disks() -> None:
+@pytest.mark.parametrize("timeout_ms", [1_000, 2_000, 10_000])
+def test_a_write_whose_entry_no_follower_can_store_names_the_full_disks(timeout_ms: int) -> None:
     """The leader appends the entry before it hears of the second full disk. Only the peer can tell a retry why."""
     store = Store()
     first, second = set(store.world.members) - {store.leader}
@@ -170,7 +171,7 @@ def test_a_write_whose_entry_no_follower_can_store_names_the_full_disks() -> Non
     store.fill([second])
     store.until(lambda: store.engine(second).capacity.pressure > Pressure.LOW, step_us=2_000)
     with pytest.raises(DiskFull) as raised:
-        store.put(VALUE * 30)
+        store.do(REQUESTS.put("stuck", VALUE * 30, None), timeout_ms)
     assert raised.value.outcome == "unknown"
 
 
