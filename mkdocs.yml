@@ -138,6 +138,7 @@ nav:
           - internals/architecture.md
           - internals/design/client.md
           - internals/design/keeper.md
+          - internals/design/checker.md
           - internals/invariants.md
           - internals/divergence.md
           - internals/formats.md

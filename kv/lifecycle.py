@@ -118,9 +118,9 @@ def start(
             the machines' addresses.
         config: Raft's timeouts and the store's limits. The default is `Config()`.
         record_dir: Directory in which to record the run, for `analysis`. By default nothing is recorded.
-        record_values: Whether the run **reveals values**: those of up to 16 bytes in full, and 16 bytes of a longer one
-            to a reader who knows the rest. The linearizability check then verifies the bytes of appends, and not only
-            their sizes. Use it for test data. By default a run holds a keyed hash of each value.
+        record_values: Whether the run **reveals values**, also long ones in full. The linearizability check then
+            verifies the bytes of appends, and not only their sizes. Use it for test data. By default a run holds a
+            keyed hash of each value.
         faults: Whether to allow fault injection: `raft_actors.faults.connect` can then cut network links and kill
             processes.
         allow_pickle: Whether the client may pickle and unpickle values.

@@ -21,7 +21,7 @@ import heapq
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, partial
 from itertools import takewhile
@@ -29,13 +29,11 @@ from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.analysis.terminal import printable
-from raft_actors.recording.fingerprints import Fingerprint, ValueHash, parse_fingerprint
-from raft_actors.recording.schema import INT64_MAX, UNKNOWN_VALUE
+from raft_actors.recording.fingerprints import APPENDABLE_KINDS, Fingerprint, ValueHash, parse_fingerprint
+from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, UNKNOWN_VALUE
 
 ValueClass: TypeAlias = tuple[type, Hashable]
 _APPENDABLE: Final = (str, bytes, tuple)
-_APPENDABLE_KINDS: Final = ("str", "bytes", "list")
-"""Kinds of fingerprints, as the store names them."""
 _PUT_MANY: Final = "put_many"
 _COMMIT: Final = "commit"
 _COMPARE: Final = "compare"
@@ -95,7 +93,7 @@ def fits(one: Hashable, other: Hashable) -> bool:
 def appends_as(value: Hashable) -> Hashable:
     """Returns the value's kind: only values of the same kind can be appended to each other. None: not appendable."""
     if isinstance(value, Fingerprint | ValueHash):
-        return value.kind if value.kind in _APPENDABLE_KINDS else None
+        return value.kind if value.kind in APPENDABLE_KINDS else None
     return type(value) if isinstance(value, _APPENDABLE) else None
 
 
@@ -134,6 +132,8 @@ class Found:
     """`UNSEEN` if the value was not recorded; meaningless for a missing key."""
     version: int
     """0: the key is missing."""
+    new_bytes: bytes = field(default=b"", repr=False, compare=False)
+    """The end of the value, if it was recorded. It only speeds up the search: the fingerprint decides."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -436,7 +436,7 @@ def _calls(row: Mapping[str, Any], keys: KeyIndex) -> Iterator[Call]:
         for key, (version, fingerprint) in parts.items():
             value = _value(fingerprint)
             is_read = op is Op.GET
-            found: Result = Found(value=value, version=version) if is_read else Written(version=version)
+            found: Result = _found(row, key, value, version) if is_read else Written(version=version)
             yield call(
                 op=op,
                 key=key,
@@ -517,12 +517,20 @@ def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:
     version = _number(row.get("version")) or 0
     match op:
         case Op.GET:
-            return Found(value=_value(row.get("value")), version=version)
+            return _found(row, row["key"], _value(row.get("value")), version)
         case Op.DELETE:
             found = row.get("found")
             return Deleted(found=None if found is None else bool(found), version=_number(row.get("version")))
         case _:
             return Written(version=version)
+
+
+def _found(row: Mapping[str, Any], key: str, value: Hashable, version: int) -> Found:
+    try:
+        new_bytes = bytes.fromhex(row[NEW_BYTES][key]) if row.get(NEW_BYTES) else b""
+    except (KeyError, TypeError, ValueError):  # the check needs no bytes, so damaged ones are left out
+        new_bytes = b""
+    return Found(value=value, version=version, new_bytes=new_bytes)
 
 
 def _value(fingerprint: str | None) -> Hashable:

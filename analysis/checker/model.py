@@ -91,9 +91,17 @@ class KeyModel:
             case _:
                 return self._write(state, call)
 
-    def size_of(self, state: State) -> int:
-        """Size of the value there, which can be appended to; 0 for a missing key."""
-        return 0 if state[0] == MISSING else size_of(self._values[state[0]])
+    def size_of(self, state: State) -> int | None:
+        """Size of the value there; 0 for a missing key. None if it is not known, or nothing can be appended to it."""
+        if state[0] == MISSING:
+            return 0
+        value = self._values[state[0]]
+        return None if appends_as(value) is None else size_of(value)
+
+    def kind_of(self, state: State) -> Hashable:
+        """The kind of what can be appended to the value there, as `appends_as` gives it."""
+        value = self._values[state[0]]
+        return appends_as(value.end if isinstance(value, Ending) else value)
 
     # -- by operation -------------------------------------------------------------------------------------------------
 
@@ -206,8 +214,7 @@ class KeyModel:
         if call.value is UNSEEN or stored is UNSEEN:
             return state
         kind = appends_as(call.value)
-        kind_there = appends_as(stored.end if isinstance(stored, Ending) else stored)
-        return None if kind is not None and (state[0] == MISSING or kind_there == kind) else state
+        return None if kind is not None and (state[0] == MISSING or self.kind_of(state) == kind) else state
 
     # -- values -------------------------------------------------------------------------------------------------------
 

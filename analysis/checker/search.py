@@ -5,20 +5,20 @@ and gets the result that model.py prescribes. If there is none, it reports the s
 verdict.py calls it.
 
 The search: a call may go next if it was invoked before the first return among the calls that have not taken effect. Try
-such a call and continue; at a return that cannot be passed, backtrack. A pair (calls that took effect, state) is never
-visited twice. The search is iterative, because histories are longer than Python's stack is deep.
+such a call and continue; at a return that cannot be passed, backtrack. A *node* (calls that took effect, state) is
+never visited twice. The search is iterative, because histories are longer than Python's stack is deep.
 
 For example, `put 1` runs from time 0 to 10, and a get from time 2 to 5 finds the key missing. Both calls may go first.
 After the put, the get's result is impossible, so the search backtracks, and finds the order get, put.
 
-Five rules keep the search small:
+A call of unknown outcome is *open* to the end: it may take effect at any time after its invocation, or never. A search
+that remembers which open calls it has used is exponential in their number. So four *passes* take turns, three of which
+remember less. docs/internals/design/checker.md says why each pass is sound, and has the rules for open calls.
 
-- A call of unknown outcome is *open* to the end: it may take effect at any time after its invocation, or never.
-  It is tried only when nothing else fits, since most such calls widen the search and decide nothing.
+Three more rules keep the search small:
+
 - Writes with known versions are tried in version order: a key's versions rise, so a skipped write cannot be placed
   later.
-- A key written only by appends only grows. So an append cannot go next while a remaining read saw less than the append
-  would leave. This prunes most orders of appends with unknown outcomes.
 - A call is *harmless* if its result shows that it changed nothing: a read, a rejection, a delete that found nothing. A
   harmless call that fits without changing the model's state is taken at once, and nothing else is tried in its place:
   in any order that works with the call later, the call can be moved here.
@@ -35,11 +35,14 @@ order of versions between keys: by_version.py judges these.
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable, Iterable, Sequence
+from bisect import bisect_right
+from collections.abc import Collection, Container, Generator, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
-from typing import Any, Final
+from itertools import accumulate, cycle, islice
+from math import inf
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.analysis.checker.history import (
     UNSEEN,
@@ -53,20 +56,24 @@ from raft_actors.analysis.checker.history import (
     WrongType,
     appends_as,
     by_key,
-    size_of,
+    class_of,
 )
-from raft_actors.analysis.checker.model import BEGINNING, RESUMED, KeyModel, State
+from raft_actors.analysis.checker.lookahead import Bodies, Goal, Lookahead, bodies_read
+from raft_actors.analysis.checker.model import BEGINNING, MISSING, RESUMED, KeyModel, State
 from raft_actors.analysis.terminal import printable
+from raft_actors.recording.fingerprints import ValueHash
 
 ROWS_SHOWN: Final = 20
 """Calls of a failing prefix that a text shows."""
 CLOCK_EVERY: Final = 1024
 """Search steps between two checks of the clock."""
+TURN_STEPS_PER_CALL: Final = 10
+"""A pass's turn has this many steps for each call. Most keys are decided in the first turn, and so by one pass."""
 STATES_MAX: Final = 1_000_000
-"""Maximum visited pairs and values that one key's search may keep, beyond those of a single pass over its history. The
+"""Maximum visited nodes and values that one key's search may keep, beyond those of a single walk through its calls. The
 operating system may kill a process that asks for too much before Python can raise MemoryError."""
 STATE_BYTES: Final = 400
-"""The search needs about this many bytes for each pair or value that it keeps."""
+"""The search needs about this many bytes for each node or value that it keeps."""
 MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
 
 
@@ -148,22 +155,27 @@ def judge_key(
     time_budget_s: float | None = None,
     steps_max: int | None = None,
     states_max: int = STATES_MAX,
+    acknowledged: Container[int] = (),
 ) -> Verdict:
-    """Checks calls that all concern one key. The search may keep `states_max` states of `STATE_BYTES` bytes each."""
+    """Checks calls that all concern one key. The search may keep `states_max` states of `STATE_BYTES` bytes each.
+
+    `acknowledged` has the numbers of the answered writes of all keys. It only helps to find an order sooner.
+    """
     assert calls, "a history of nothing: the caller should have skipped it"
     assert len({call.key for call in calls}) == 1, "calls of several keys: use judge"
     end_s = None if time_budget_s is None else time.monotonic() + time_budget_s
-    states_max += 2 * len(calls)  # a single pass needs one state and at most one value per call
+    states_max += 2 * len(calls)  # a single walk needs one state and at most one value per call
     budget = _Budget(end_s, steps_max, states_max)
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
-    answer = _search_within_memory(relevant, beginning, budget)
+    hints = _Hints(bodies_read(relevant) if any(call.op is Op.APPEND for call in relevant) else {}, acknowledged)
+    answer = _search_within_memory(relevant, beginning, hints, budget)
     judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
     steps = budget.steps
     failing: tuple[Call, ...] = ()
     is_smallest = True
     if judgement is Judgement.ILLEGAL:
-        failing, is_smallest = _smallest_failing(relevant, beginning, _Budget(end_s, steps_max, states_max))
+        failing, is_smallest = _smallest_failing(relevant, beginning, hints, _Budget(end_s, steps_max, states_max))
     return Verdict(
         key=calls[0].key,
         judgement=judgement,
@@ -194,7 +206,9 @@ def _is_open(call: Call) -> bool:
     return call.outcome is Outcome.UNKNOWN
 
 
-def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) -> tuple[tuple[Call, ...], bool]:
+def _smallest_failing(
+    calls: Sequence[Call], beginning: State, hints: _Hints, budget: _Budget
+) -> tuple[tuple[Call, ...], bool]:
     """Returns the smallest failing prefix found, and whether the budget sufficed. Bisects, since every prefix of a
     linearizable history is linearizable."""
     returns = sorted(_return_of(call) for call in calls if not _is_open(call))
@@ -202,7 +216,7 @@ def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) 
     is_smallest = True
     while low < high:
         middle = (low + high) // 2
-        answer = _search_within_memory(_relevant(_prefix(calls, returns[middle])), beginning, budget)
+        answer = _search_within_memory(_relevant(_prefix(calls, returns[middle])), beginning, hints, budget)
         if answer is None:
             is_smallest = False
             break
@@ -232,6 +246,13 @@ def _return_of(call: Call) -> int:
 # -- the search -------------------------------------------------------------------------------------------------------
 
 
+class _Hints(NamedTuple):
+    """What speeds up a search, and cannot change its answer."""
+
+    bodies: Bodies
+    acknowledged: Container[int]
+
+
 class _Budget:
     """The limits of a search, and which limit was reached."""
 
@@ -240,16 +261,14 @@ class _Budget:
         self.steps = 0
         self.spent: Spent | None = None
         self._steps_max = steps_max
-        self._states_max = states_max
+        self.states_max = states_max
         self._end_s = end_s
 
-    def is_spent(self, state_count: int) -> bool:
-        """Whether a budget is spent. Call it once per step, with the number of states that the search keeps."""
+    def is_spent(self) -> bool:
+        """Whether the steps or the time are spent. Call it once per step."""
         self.steps += 1
         if self._steps_max is not None and self.steps > self._steps_max:
             self.spent = Spent.STEPS
-        elif state_count > self._states_max:
-            self.spent = Spent.STATES
         elif self._end_s is not None and self.steps % CLOCK_EVERY == 0 and time.monotonic() > self._end_s:
             self.spent = Spent.TIME
         return self.spent is not None
@@ -291,127 +310,345 @@ class _Events:
             following[before[position]] = following[position]
             before[following[position]] = before[position]
 
-    def put_back(self, number: int) -> int:
-        """Undoes the most recent `take`. Returns the position after the call's invocation."""
+    def put_back(self, number: int) -> None:
+        """Undoes the most recent `take`."""
         following, before = self.following, self._before
         for position in (self._return[number], self._invocation[number]):
             following[before[position]] = position
             before[following[position]] = position
-        return following[self._invocation[number]]
 
 
-def _search_within_memory(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
+def _search_within_memory(calls: Sequence[Call], beginning: State, hints: _Hints, budget: _Budget) -> bool | None:
     """Runs `_search`, treating MemoryError as a spent budget, so that violations found elsewhere still count."""
     try:
-        return _search(calls, beginning, budget)
+        return _search(calls, beginning, hints, budget)
     except MemoryError:
         pass  # leave the handler first: the traceback keeps the search's memory alive
     budget.spent = Spent.MEMORY
     return None
 
 
-def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
+def _search(calls: Sequence[Call], beginning: State, hints: _Hints, budget: _Budget) -> bool | None:
     """Returns whether the calls have an order from the state `beginning` on; None if the budget was spent.
 
-    Each round of the loop picks the next candidate, and then *places* it (lets it take effect) if it fits. Without a
-    candidate, the round backtracks. The search has succeeded when all calls with a known outcome are placed.
+    The passes take turns, and share the memory. If they need too much, the first is given up, and the exact one last.
     """
-    model = KeyModel()
-    open_calls = [number for number, call in enumerate(calls) if _is_open(call)]
-    events = _Events(calls, [number for number, call in enumerate(calls) if not _is_open(call)])
-    harmless = [_is_harmless(call) for call in calls]
-    blind = [_is_blind(call) for call in calls]
-    ranks = _ranks(calls)
-    ranked_count = 0
-    """How many writes with a known version are placed, and so the rank of the next such write."""
-    size_by_read = _sizes_seen(calls) if beginning == BEGINNING else {}
-    sizes = sorted(size_by_read.values())
-    read_count = 0
-    """How many reads of `size_by_read` are placed. `sizes[read_count]` is the least that a remaining read saw."""
-    visited: set[tuple[int, int, State]] = set()
-    state_count = 0
-    """Size of `visited`; a state that takes the memory of several counts as several."""
-    taken: list[tuple[int, int, State, bool]] = []
-    """The stack of placed calls: (number, `next_open` then, state before, whether no other call need be tried)."""
-    placed_bits, state = 0, beginning  # bit n is set if call n is placed
-    # The next candidate is the call at `position` while `next_open` is -1, and after that `open_calls[next_open]`.
-    position, next_open = _first_to_try(events, calls, harmless, model, state), -1
-    while events.following[0] != events.end:
-        number = -1  # the candidate; -1 for none
-        if next_open < 0 and (candidate := events.call[position]) >= 0:
-            number, position = candidate, events.following[position]
-        else:  # at the return of an unplaced call: try the calls of unknown outcome
-            next_open = max(next_open, 0)
-            first_return_time = events.time[_first_return(events)]
-            while next_open < len(open_calls) and placed_bits >> open_calls[next_open] & 1:
-                next_open += 1
-            if next_open < len(open_calls) and calls[open_calls[next_open]].invoked <= first_return_time:
-                number = open_calls[next_open]
-                next_open += 1
-        if number < 0:  # backtrack: undo placed calls, up to and including the latest one that was a choice
-            while taken:
-                number, next_open, state, is_forced = taken.pop()
-                placed_bits ^= 1 << number
-                ranked_count -= ranks[number] >= 0
-                read_count -= number in size_by_read
-                position = events.put_back(number) if next_open < 0 else events.following[0]
-                if not is_forced:
+    history = _History(calls, beginning, hints)
+    kinds = (_guess_timely, _guess_late, _refine, _exact) if history.open_calls else (_exact,)
+    state_counts = {kind(history): 0 for kind in kinds}
+    turns, turn_steps = cycle([*state_counts]), max(CLOCK_EVERY, TURN_STEPS_PER_CALL * len(calls))
+    while state_counts:
+        current = next(turns)
+        for progress in islice(current, turn_steps):
+            if isinstance(progress, Judgement):
+                if progress is not Judgement.UNKNOWN:
+                    return progress is Judgement.OK
+                given_up = current
+            elif budget.is_spent():
+                return None
+            else:
+                state_counts[current] = progress
+                if sum(state_counts.values()) <= budget.states_max:
+                    continue
+                given_up = next(iter(state_counts))
+            given_up.close()  # frees its memory, and makes its later turns empty
+            del state_counts[given_up]
+    budget.spent = Spent.STATES
+    return None
+
+
+# -- the passes -------------------------------------------------------------------------------------------------------
+
+_Pass: TypeAlias = Generator[int | Judgement, None, None]
+"""Yields before each step how many states it keeps, and at last its judgement."""
+
+
+def _guess_timely(history: _History) -> _Pass:
+    """Most writes that time out take effect before their timeout has passed a second time, or never."""
+    return _guess(history, [inf if c.returned is None else 2 * c.returned - c.invoked for c in history.open_calls])
+
+
+def _guess_late(history: _History) -> _Pass:
+    return _guess(history, [inf] * len(history.open_calls))
+
+
+def _guess(history: _History, ends: list[float]) -> _Pass:
+    """Forgets which open calls a node has used. It may thus miss an order, so its failure proves nothing."""
+    has_order = yield from _Walk(history, [[call] for call in history.open_calls], guessed_ends=ends).run()
+    yield Judgement.OK if has_order else Judgement.UNKNOWN
+
+
+def _refine(history: _History) -> _Pass:
+    """Lets open calls take effect again and again, except those that an earlier try has overused."""
+    groups, tracked = history.groups(), set[int]()
+    while (yield from (walk := _Walk(history, groups, tracked)).run()):
+        if not (overused := walk.overused()):
+            yield Judgement.OK
+            return
+        tracked |= overused
+    yield Judgement.ILLEGAL
+
+
+def _exact(history: _History) -> _Pass:
+    groups = history.groups()
+    has_order = yield from _Walk(history, groups, range(len(groups))).run()
+    yield Judgement.OK if has_order else Judgement.ILLEGAL
+
+
+class _History:
+    """What all passes know of a key's calls. The lists have an entry for each call, in the order of invocation."""
+
+    def __init__(self, calls: Sequence[Call], beginning: State, hints: _Hints) -> None:
+        self.beginning, self.hints = beginning, hints
+        self.open_calls = [call for call in calls if _is_open(call)]
+        self.answered = [call for call in calls if not _is_open(call)]
+        self.harmless = [_is_harmless(call) for call in self.answered]
+        self.blind = [_is_blind(call) for call in self.answered]
+        self.ranks = _ranks(self.answered)
+        self.ahead = Lookahead(self.answered + self.open_calls, self.ranks + [-1] * len(self.open_calls), hints.bodies)
+
+    def groups(self) -> list[list[Call]]:
+        """Groups the open calls by their effect. Hashes that no read has returned differ only in kind and size."""
+        values_read = {call.result.value for call in self.answered if isinstance(call.result, Found)}
+        groups: dict[Hashable, list[Call]] = {}
+        for call in self.open_calls:
+            value = call.value
+            if isinstance(value, ValueHash) and value.digest is not None and value not in values_read:
+                value = replace(value, digest="")
+            groups.setdefault((call.op, class_of(value), call.if_version, call.version_max), []).append(call)
+        return list(groups.values())
+
+
+class _Node(NamedTuple):
+    """A point of a walk: which calls are *placed* (have taken effect), and the key's state after them."""
+
+    state: State
+    is_visible: bool = True
+    """Whether the next read may see this value, or what appends make of it (lookahead.py)."""
+    placed_count: int = 0
+    placed_bits: int = 0
+    """The first `placed_count` answered calls are placed. Bit n says whether the nth call after those is."""
+    tracked_bits: int = 0
+    """Has a bit set for each placed open call that the walk tracks."""
+    read_count: int = 0
+    write_count: int = 0
+    """The arguments of `Lookahead.goal`."""
+    now: float = -inf
+    """The latest invocation of a placed answered call."""
+    number: int = -1
+    group: int = -1
+    """The last step has placed the answered call with this number, or an open call of this group."""
+
+
+class _Walk:
+    """One depth-first search for an order. It has succeeded when all answered calls are placed.
+
+    The open calls come in groups of equal effect, each sorted by invocation. A call of a tracked group takes effect at
+    most once, and the nodes remember that. Any other takes effect any number of times, but in a guess at most once.
+    """
+
+    def __init__(
+        self,
+        history: _History,
+        groups: list[list[Call]],
+        tracked: Collection[int] = (),
+        guessed_ends: Sequence[float] = (),
+    ) -> None:
+        """`guessed_ends` makes the walk a guess. It has for each group the time by which it takes effect, or never."""
+        self._history, self._groups, self._tracked, self._is_guess = history, groups, tracked, bool(guessed_ends)
+        self._model = KeyModel()
+        self._events = _Events(history.answered, range(len(history.answered)))
+        self._invocations = [group[0].invoked for group in groups]
+        self._first_bits = list(accumulate(map(len, groups), initial=0))
+        self._ends = guessed_ends or [inf] * len(groups)
+        self._latest_ends = list(accumulate(self._ends, max))
+        self._use_counts = [0] * len(groups)
+        self._uses: list[tuple[int, bool]] = []
+        """The group of each placed open call, and whether the group had an unused call then."""
+
+    def overused(self) -> set[int]:
+        """Returns the groups that the order uses more often than their calls allow."""
+        return {group for group, was_unused in self._uses if not was_unused}
+
+    def run(self) -> Generator[int, None, bool]:
+        """Yields before each step how many states the walk keeps. Returns whether it has found an order."""
+        events, model = self._events, self._model
+        lowest_by_node: dict[Hashable, int] = {}
+        """The visited nodes, each with the lowest version with which it was visited."""
+        state_count = 0
+        path = [_Node(self._history.beginning)]
+        steps = [self._steps(path[0])]
+        while events.following[0] != events.end:
+            for node in steps[-1]:
+                yield state_count + model.value_count
+                if node is None:
+                    continue
+                number, version, lowest = node.state
+                value = number if node.is_visible else (model.kind_of(node.state),)
+                name = (node.placed_count, node.placed_bits, node.tracked_bits, node.group < 0, value, version)
+                if lowest < lowest_by_node.get(name, inf):
+                    lowest_by_node[name] = lowest
+                    bit_count = node.placed_bits.bit_length() + node.tracked_bits.bit_length()
+                    state_count += 1 + bit_count // (8 * STATE_BYTES)
+                    self._place(node)
+                    path.append(node)
+                    steps.append(self._steps(node))
                     break
             else:
-                return False
-            continue
-        if budget.is_spent(state_count + model.value_count):
+                steps.pop()
+                if not steps:
+                    return False
+                self._undo(path.pop())
+        return True
+
+    def _place(self, node: _Node) -> None:
+        if node.group < 0:
+            self._events.take(node.number)
+        else:
+            self._uses.append((node.group, self._has_unused(node.group, self._horizon())))
+            self._use_counts[node.group] += 1
+
+    def _undo(self, node: _Node) -> None:
+        if node.group < 0:
+            self._events.put_back(node.number)
+        else:
+            self._uses.pop()
+            self._use_counts[node.group] -= 1
+
+    def _horizon(self) -> int:
+        """Returns the time by which a call must have been invoked to go next."""
+        return self._events.time[_first_return(self._events)]
+
+    def _has_unused(self, group: int, horizon: int) -> bool:
+        calls, use_count = self._groups[group], self._use_counts[group]
+        return use_count < len(calls) and calls[use_count].invoked <= horizon
+
+    def _steps(self, node: _Node) -> Iterator[_Node | None]:
+        """Returns the nodes that may follow, the most promising first, and None for a call that does not fit."""
+        history, numbers = self._history, [*_candidates(self._events)]
+        for number in numbers:
+            if history.harmless[number] and self._model.step(node.state, history.answered[number]) == node.state:
+                return iter((self._placed(node, number, node.state),))
+        if len(numbers) == 1 and not self._groups:  # the path keeps each iterator, and a generator is large
+            return iter((self._after_answered(node, numbers[0]),))
+        return self._choices(node, numbers)
+
+    def _choices(self, node: _Node, numbers: list[int]) -> Iterator[_Node | None]:
+        """Open calls go last, since most of them decide nothing. But a guess makes up for missing bytes at once."""
+        is_eager = self._is_guess and self._history.ahead.has_appends and self._lacks_bytes(node)
+        if is_eager:
+            yield from self._open_steps(node)
+        for number in numbers:
+            yield self._after_answered(node, number)
+        if self._groups and not is_eager:
+            yield from self._open_steps(node)
+
+    def _lacks_bytes(self, node: _Node) -> bool:
+        """Whether the answered appends leave the value smaller than the next read has seen it."""
+        size = self._model.size_of(node.state) if node.is_visible else None
+        return size is not None and size < self._history.ahead.goal(node.read_count, node.write_count).size_max < inf
+
+    def _after_answered(self, node: _Node, number: int) -> _Node | None:
+        history = self._history
+        call = history.answered[number]
+        if history.ranks[number] not in (-1, node.write_count):  # a write with a lower version has to go first
             return None
-        if ranks[number] not in (-1, ranked_count):  # a write with a lower version has to go first
-            continue
-        if blind[number] and number != _most_urgent(events, calls, blind):
-            continue
-        after = model.step(state, calls[number])
-        # Skip the call if it does not fit, or if it makes a key that only grows larger than a remaining read saw.
-        if after is None or (read_count < len(sizes) and model.size_of(after) > sizes[read_count]):
-            continue
-        with_call = placed_bits | 1 << number
-        is_forced = harmless[number] and after == state
-        if not is_forced:
-            # To save memory, the low bits that are all set are stored as their count: 0b10111 becomes (3, 0b10).
-            lowest_clear_bit = ~with_call & (with_call + 1)
-            prefix_count = lowest_clear_bit.bit_length() - 1
-            pair = (prefix_count, with_call >> prefix_count, after)
-            if pair in visited:
+        if history.blind[number] and number != _most_urgent(self._events, history.answered, history.blind):
+            return None
+        state = self._model.step(node.state, call)
+        return None if state is None else self._placed(node, number, state)
+
+    def _placed(self, node: _Node, number: int, state: State) -> _Node | None:
+        """Returns the node after an answered call that fits and leaves `state`; None if that is a dead end."""
+        history = self._history
+        call = history.answered[number]
+        is_goal = history.ahead.is_goal(call)
+        read_count, write_count = node.read_count + is_goal, node.write_count + (history.ranks[number] >= 0)
+        is_visible = node.is_visible or state[0] == MISSING
+        if self._groups and state[0] != MISSING:  # without open calls, the values are few anyway
+            goal = history.ahead.goal(read_count, write_count)
+            if isinstance(call.result, Written):
+                is_visible = self._leaves_visible(node, call, goal)
+            elif is_goal and isinstance(call.result, Found):
+                is_visible = goal.has_at(0, call.result.value)
+            if goal.is_binding and not is_visible:
+                return None
+        # To save memory, the low bits that are all set are stored as their count: 0b10111 becomes (3, 0b10).
+        bits = node.placed_bits | 1 << number - node.placed_count
+        shift = (~bits & (bits + 1)).bit_length() - 1
+        placed = node.placed_count + shift, bits >> shift, node.tracked_bits
+        return _Node(state, is_visible, *placed, read_count, write_count, max(node.now, call.invoked), number)
+
+    def _leaves_visible(self, node: _Node, write: Call, goal: Goal) -> bool:
+        """Whether the value after this put or append may be visible."""
+        if write.value is UNSEEN:
+            return True
+        if write.op is Op.PUT:
+            return goal.has_at(0, write.value)
+        if not node.is_visible:
+            return False
+        size = self._model.size_of(node.state)
+        return goal.value is not UNSEEN if size is None else goal.has_at(size, write.value)
+
+    def _open_steps(self, node: _Node) -> Iterator[_Node | None]:
+        """Tries the open calls that leave a visible value, the latest first, and then those that do not."""
+        goal, horizon = self._history.ahead.goal(node.read_count, node.write_count), self._horizon()
+        free = node.state[2] + 1
+        # An order need only fit this key's calls. But the other keys' numbers make a guess more likely to be right.
+        while self._is_guess and free <= goal.version_max < inf and free in self._history.hints.acknowledged:
+            free += 1
+        if free > goal.version_max:
+            return
+        invisible: dict[Hashable, list[int]] = {}
+        for group in reversed(range(bisect_right(self._invocations, horizon))):
+            if self._latest_ends[group] < node.now:
+                break
+            call = self._groups[group][0]
+            is_limited = self._is_guess or group in self._tracked
+            if self._ends[group] < node.now or (is_limited and not self._has_unused(group, horizon)):
                 continue
-            visited.add(pair)
-            state_count += 1 + pair[1].bit_length() // (8 * STATE_BYTES)
-        taken.append((number, next_open, state, is_forced))
-        ranked_count += ranks[number] >= 0
-        read_count += number in size_by_read
-        if next_open < 0:
-            events.take(number)
-        placed_bits, state = with_call, after
-        position, next_open = _first_to_try(events, calls, harmless, model, state), -1
-    return True
+            if node.group >= 0 and _hides_earlier_write(call):
+                yield None
+            elif call.op is Op.DELETE or self._leaves_visible(node, call, goal):
+                yield self._after_open(node, group, goal, free, is_visible=True)
+            else:
+                yield None
+                if not goal.is_binding:
+                    invisible.setdefault((call.op, appends_as(call.value), call.if_version), []).append(group)
+        # The untracked calls of one list all lead to the same node. A later read is least likely to need the oldest.
+        for groups in invisible.values():
+            groups.reverse()
+            if untracked := [group for group in groups if group not in self._tracked]:
+                groups = [next((group for group in untracked if self._has_unused(group, horizon)), untracked[0])]
+            for group in groups:
+                yield self._after_open(node, group, goal, free, is_visible=False)
+
+    def _after_open(self, node: _Node, group: int, goal: Goal, free: int, *, is_visible: bool) -> _Node | None:
+        state = self._model.step(node.state, self._groups[group][0])
+        if state is None or state[2] > goal.version_max:
+            return None
+        if self._is_guess:
+            state = (*state[:2], max(state[2], free))
+        bit = 1 << self._first_bits[group] + self._use_counts[group] if group in self._tracked else 0
+        placed = node.placed_count, node.placed_bits, node.tracked_bits | bit
+        return _Node(state, is_visible, *placed, node.read_count, node.write_count, node.now, group=group)
 
 
-def _first_to_try(
-    events: _Events, calls: Sequence[Call], harmless: Sequence[bool], model: KeyModel, state: State
-) -> int:
-    """Returns the position of a harmless candidate that fits without changing the state, else of the first one."""
-    for position, number in _candidates(events):
-        if harmless[number] and model.step(state, calls[number]) == state:
-            return position
-    return events.following[0]
+def _hides_earlier_write(call: Call) -> bool:
+    return call.op is not Op.APPEND and call.if_version is None and call.version_max is None
 
 
 def _most_urgent(events: _Events, calls: Sequence[Call], blind: Sequence[bool]) -> int:
     """Returns the number of the blind delete that returns first, among the candidates. There must be one."""
-    numbers = (number for _, number in _candidates(events) if blind[number])
+    numbers = (number for number in _candidates(events) if blind[number])
     return min(numbers, key=lambda number: _return_of(calls[number]))
 
 
-def _candidates(events: _Events) -> Iterable[tuple[int, int]]:
-    """Yields the position and the number of each call that may go next."""
+def _candidates(events: _Events) -> Iterator[int]:
+    """Yields the number of each call that may go next."""
     position = events.following[0]
     while (number := events.call[position]) >= 0:
-        yield position, number
+        yield number
         position = events.following[position]
 
 
@@ -438,28 +675,6 @@ def _ranks(calls: Sequence[Call]) -> list[int]:
     for rank, number in enumerate(sorted(versions, key=lambda number: versions[number])):
         ranks[number] = rank
     return ranks
-
-
-def _sizes_seen(calls: Sequence[Call]) -> dict[int, int]:
-    """Maps each read to the size of the value that it saw, if the key only grows. Otherwise returns an empty dict."""
-    kinds: set[Hashable] = set()
-    seen: dict[int, Hashable] = {}
-    for number, call in enumerate(calls):
-        match call:
-            case Call(op=Op.APPEND, result=Written() | None):
-                kinds.add(appends_as(call.value))
-            case Call(op=Op.GET, result=Found(version=0)):
-                seen[number] = None
-            case Call(op=Op.GET, result=Found(value=value)) if value is not UNSEEN:
-                kinds.add(appends_as(value))
-                seen[number] = value
-            case Call(op=Op.GET):
-                pass
-            case _:
-                return {}
-    if len(kinds) != 1 or None in kinds:
-        return {}
-    return {number: 0 if value is None else size_of(value) for number, value in seen.items()}
 
 
 def _first_return(events: _Events) -> int:

@@ -44,6 +44,7 @@ from raft_actors.analysis.checker.deadline import NO_DEADLINE, CheckDeadline, Ou
 from raft_actors.analysis.checker.history import (
     KEYED,
     Call,
+    Found,
     Op,
     Outcome,
     Written,
@@ -61,7 +62,7 @@ from raft_actors.analysis.run import Run, clients_cut_off, gaps_of, processes_wi
 from raft_actors.analysis.wording import counted
 from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
-from raft_actors.recording.schema import INT64_MAX, UNKNOWN_WRITE
+from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, UNKNOWN_WRITE
 
 TIME_BUDGET_S: Final = 60.0
 """Seconds of the whole check."""
@@ -92,6 +93,8 @@ class RunVerdict:
     appends_by_size: bool = False
     """Whether the run has appends that were checked only by sizes and versions, because it holds hashes of values. An
     append that stored wrong bytes of the right size is then not found. A run with `record_values` has no such limit."""
+    unknown_appends_by_size: int = 0
+    """How many of those appends have an unknown outcome. Each can make up the size of a lost append, and so hide it."""
     unchecked: Mapping[str, int] = field(default_factory=dict, hash=False)
     """How many operations of each kind the verdict does not cover, as in `{"enqueue": 40, "stale get": 2}`."""
     clock_bound_ns: int = 0
@@ -133,6 +136,7 @@ class RunVerdict:
             "actors_left_out": list(self.actors_left_out),
             "checked_from_ns": self.checked_from_ns,
             "appends_by_size": self.appends_by_size,
+            "unknown_appends_by_size": self.unknown_appends_by_size,
             "unchecked": dict(self.unchecked),
             "clock_bound_ns": self.clock_bound_ns,
             "illegal_keys": [verdict.key for verdict in self.illegal],
@@ -154,6 +158,11 @@ def _limits(verdict: RunVerdict) -> Iterator[str]:
         yield (
             "Appends were checked only by sizes and versions, because the run holds hashes of the values. To check "
             "their bytes too, record test data with record_values=True (--record-values), which reveals values."
+        )
+    if count := verdict.unknown_appends_by_size:
+        yield (
+            f"A lost or doubled append can pass, because {counted(count, 'append')} of unknown outcome may make up for "
+            "its size. A run with record_values=True has no such limit."
         )
     if bound_ms := verdict.clock_bound_ns / 1e6:
         yield (
@@ -269,9 +278,12 @@ class _Findings(NamedTuple):
     judged_alone: tuple[str, ...]
     begins_empty: bool
     appends_by_size: bool
+    unknown_appends_by_size: int
     has_results: bool
     unnamed_write_count: int
     unnamed_read_count: int
+    difficulties: Mapping[str, str]
+    """By undecided key, the end of the sentence that reports it."""
 
 
 def _check_with_one_clock(
@@ -312,7 +324,10 @@ def _check_with_one_clock(
         )
     if gaps and violations:
         violations = [f"that may be why {len(violations)} things look wrong, the first of them: {violations[0]}"]
-    doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}" for v in undecided]
+    doubts = [
+        f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}{found.difficulties.get(v.key, '')}"
+        for v in undecided
+    ]
     if found.unnamed_read_count:
         doubts.append(f"{found.unnamed_read_count} reads name no keys: what they saw is not judged")
     if not found.has_results:
@@ -332,6 +347,7 @@ def _check_with_one_clock(
         begins_empty=found.begins_empty,
         actors_left_out=tuple(killed),
         appends_by_size=found.appends_by_size,
+        unknown_appends_by_size=found.unknown_appends_by_size,
         checked_from_ns=trimmed_until_ns(run, "ops"),
     )
 
@@ -359,16 +375,19 @@ def _check_fast(
     ]
     if progress is not None:
         progress(len(verdicts), len(verdicts))
-    appended = calls.values[calls.effects == APPEND]
+    appends = np.flatnonzero((calls.effects == APPEND) & (calls.values >= 0))
+    hashed = appends[calls.fingerprints[calls.values[appends]].str.contains("#", regex=False).to_numpy(dtype=bool)]
     return _Findings(
         order=OrderVerdict(judgement=Judgement.OK, fault="", calls=(), call_count=len(calls.keys), undecided_keys=()),
         verdicts=verdicts,
         judged_alone=(),
         begins_empty=_was_created(run) or bool(((calls.numbers == 1) & (calls.effects != DELETE)).any()),
-        appends_by_size=bool(calls.fingerprints[appended[appended >= 0]].str.contains("#", regex=False).any()),
+        appends_by_size=bool(len(hashed)),
+        unknown_appends_by_size=int(calls.is_open[hashed].sum()),
         has_results=not calls.is_open.all(),
         unnamed_write_count=calls.unnamed_write_count,
         unnamed_read_count=calls.unnamed_read_count,
+        difficulties={},
     )
 
 
@@ -387,20 +406,25 @@ def _check_fully(
         calls = [call for call in deadline.watch(calls) if _actor_of(call.key) not in killed]
     first_write = Written(version=1)
     begins_empty = _was_created(run) or any(call.result == first_write for call in calls)
-    appends_by_size = any(call.op is Op.APPEND and isinstance(call.value, ValueHash) for call in calls)
+    hashed = Counter(call.outcome for call in calls if call.op is Op.APPEND and isinstance(call.value, ValueHash))
     order = judge_by_version(calls, begins_empty=begins_empty, deadline=deadline)
     judged_alone = order.undecided_keys if any(call.key != calls[0].key for call in calls) else ()
     # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
+    verdicts = _search(calls, only_keys, begins_empty, deadline, states_max, progress)
+    undecided = {verdict.key for verdict in verdicts if verdict.judgement is Judgement.UNKNOWN}
+    histories = by_key(call for call in calls if call.key in undecided)
     return _Findings(
         order=order,
-        verdicts=_search(calls, only_keys, begins_empty, deadline, states_max, progress),
+        verdicts=verdicts,
         judged_alone=judged_alone,
         begins_empty=begins_empty,
-        appends_by_size=appends_by_size,
+        appends_by_size=bool(hashed),
+        unknown_appends_by_size=hashed[Outcome.UNKNOWN],
         has_results=any(call.outcome is Outcome.OK for call in calls),
         unnamed_write_count=unnamed_write_count,
         unnamed_read_count=unnamed_read_count,
+        difficulties={key: _difficulty(history) for key, history in histories.items()},
     )
 
 
@@ -420,7 +444,7 @@ def _history(
     run: Run, deadline: CheckDeadline, has_older_keys: bool = False
 ) -> tuple[list[dict[str, Any]], list[Call]]:
     """Returns the rows that can be judged, and their calls. `has_older_keys`: keys from before the run may expire."""
-    recorded = deadline.watch(rows_of(run.ops))
+    recorded = deadline.watch(_rows(run.ops))
     if (cut_ns := trimmed_until_ns(run, "ops")) is not None:
         kept = run.events.loc[run.events["kind"] == UNKNOWN_WRITE, "details"]
         # Such a write began before the cut, although another machine's clock may say otherwise.
@@ -431,6 +455,11 @@ def _history(
     may_expire = has_older_keys or (cut_ns is not None and run.meta.get("has_expiring_keys"))
     expiries = earlier_expiries(rows, calls, cut_ns or 0) if may_expire else ()
     return rows, [*calls, *deadline.watch(expiries)]
+
+
+def _rows(ops: pd.DataFrame) -> Iterator[dict[str, Any]]:
+    has_bytes = NEW_BYTES in ops and ops[NEW_BYTES].notna().any()
+    return rows_of(ops, (*COLUMNS, NEW_BYTES) if has_bytes else COLUMNS)
 
 
 def _was_created(run: Run) -> bool:
@@ -463,7 +492,7 @@ def run_calls(run: Run | pd.DataFrame) -> list[Call]:
         ConfigError: The data is neither a run nor a frame.
     """
     ops = frame_of(run, "ops", *COLUMNS)
-    return _history(run, NO_DEADLINE)[1] if isinstance(run, Run) else calls_of(rows_of(ops))
+    return _history(run, NO_DEADLINE)[1] if isinstance(run, Run) else calls_of(_rows(ops))
 
 
 def _advice(undecided: Verdict, states_max: int) -> str:
@@ -474,6 +503,20 @@ def _advice(undecided: Verdict, states_max: int) -> str:
             return "the memory ran out: give it more"
         case _:
             return "give it more time"
+
+
+def _difficulty(history: list[Call]) -> str:
+    """Says how many writes of a key have an unknown outcome, and how another run can avoid their cost."""
+    unknown = [call for call in history if call.outcome is Outcome.UNKNOWN and call.op is not Op.GET]
+    if not unknown:
+        return ""
+    has_bytes = any(isinstance(call.result, Found) and call.result.new_bytes for call in history)
+    needs_bytes = not has_bytes and any(call.op is Op.APPEND for call in unknown)
+    cure = "record_values=True" if needs_bytes else "longer timeouts, so that fewer outcomes are unknown"
+    return (
+        f". The key has {counted(len(unknown), 'write')} of unknown outcome, counting possible expiries. "
+        f"If the key stays undecided, record the run again with {cure}"
+    )
 
 
 def _search(
@@ -487,6 +530,7 @@ def _search(
     """Searches for an order of each key in `only_keys` (None: all). Small histories go first, so that a large one
     cannot use up their time. Once the budget is spent, the remaining keys are undecided."""
     histories = sorted(by_key(calls).values(), key=lambda history: (len(history), history[0].key))
+    acknowledged = {call.result.version for call in calls if isinstance(call.result, Written)}
     verdicts = []
     for done, history in enumerate(histories, start=1):
         key, left_s = history[0].key, deadline.left_s
@@ -496,7 +540,13 @@ def _search(
             spent = Spent.TIME
             verdict = Verdict(key=key, judgement=Judgement.UNKNOWN, call_count=len(history), steps=0, spent=spent)
         else:
-            verdict = judge_key(history, begins_empty=begins_empty, time_budget_s=left_s, states_max=states_max)
+            verdict = judge_key(
+                history,
+                begins_empty=begins_empty,
+                time_budget_s=left_s,
+                states_max=states_max,
+                acknowledged=acknowledged,
+            )
         verdicts.append(verdict)
         if progress is not None:
             progress(done, len(histories))

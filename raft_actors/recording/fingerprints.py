@@ -7,23 +7,33 @@ After `put("k", "abc")`, the column `value` has one of these texts:
 
 The form belongs to the run, because a checker would take two forms of one value for two values. So a client puts a
 `RawValue` into its row, and its recorder replaces that with the run's `Fingerprinter` before it keeps the row.
+
+A run with `record_values` also holds the bytes that reads have returned. A fingerprint does not show in which order
+appends have made a value, so the checker would have to try all orders of the appends that timed out.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
+import zlib
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Self
 
-from raft_actors.recording.schema import DURABLE_KEYS, RawValue, Row
+from raft_actors.recording.schema import DURABLE_KEYS, NEW_BYTES, RawValue, Row
 
 PRIME: Final = 2**128 - 159
 """The largest 128-bit prime."""
 NUMBER_BYTES: Final = 16
 DIGITS: Final = 2 * NUMBER_BYTES
 """Hexadecimal digits of the number as text."""
+APPENDABLE_KINDS: Final = ("str", "bytes", "list")
+"""The kinds of values that can be appended to, as the store names them."""
+READ_BYTES_MAX: Final = 4 * 2**20
+"""The most bytes of reads that one process records in a run."""
+KEY_COST_BYTES: Final = 256
+"""Counts towards that limit for each key, because the process remembers the key's last read."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -41,7 +51,7 @@ class Fingerprint:
     number: int
 
     @classmethod
-    def of(cls, kind: str, body: bytes) -> Self:
+    def of(cls, kind: str, body: bytes | bytearray) -> Self:
         """Returns the fingerprint of a value with this kind and body. An append concatenates bodies."""
         return cls(kind, len(body), int.from_bytes(body) % PRIME)
 
@@ -56,17 +66,22 @@ class Fingerprint:
         shifted = self.number * pow(256, appended.size_bytes, PRIME)
         return Fingerprint(self.kind, self.size_bytes + appended.size_bytes, (shifted + appended.number) % PRIME)
 
+    def without(self, appended: Fingerprint) -> Fingerprint:
+        """The inverse of `__add__`: the fingerprint of the value before an append."""
+        shift = pow(256, -appended.size_bytes, PRIME)  # a negative exponent divides modulo `PRIME`
+        return Fingerprint(
+            self.kind, self.size_bytes - appended.size_bytes, (self.number - appended.number) * shift % PRIME
+        )
+
     def may_end_in(self, appended: Fingerprint) -> bool:
         """Whether this value can be the result of appending `appended` to some prefix.
 
         The prefix's number can be computed, and must fit in the prefix's size; from 16 bytes up, any number fits.
         """
-        size_bytes = self.size_bytes - appended.size_bytes
-        if self.kind != appended.kind or size_bytes < 0:
+        if self.kind != appended.kind or self.size_bytes < appended.size_bytes:
             return False
-        # The inverse of `__add__`. A negative exponent divides modulo `PRIME`.
-        before = (self.number - appended.number) * pow(256, -appended.size_bytes, PRIME) % PRIME
-        return size_bytes >= NUMBER_BYTES or before < 256**size_bytes
+        before = self.without(appended)
+        return before.size_bytes >= NUMBER_BYTES or before.number < 256**before.size_bytes
 
     def __repr__(self) -> str:
         return f"<{self.kind}, {self.size_bytes} B, ..{self.number & 0xFFFFFF:06x}>"
@@ -126,6 +141,29 @@ _NAMED_BY_CONTENT: Final = re.compile(rf"({re.escape(DURABLE_KEYS)}(?:data|mail)
 """Matches the key of a durable actor's chunk or failed message, which ends in an unkeyed hash of the content."""
 
 
+class _Reads:
+    """Finds the bytes that a read has beyond this process's last read of the key, so that a growing value is recorded
+    only once. A race between threads, or a collision of checksums, only leaves bytes that the checker rejects."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, tuple[int, int]] = {}
+        """The size and the checksum of each key's last value."""
+        self._left_bytes = READ_BYTES_MAX
+
+    def new_bytes(self, key: str, value: RawValue) -> bytes:
+        body = value.body
+        if len(body) < NUMBER_BYTES or value.kind not in APPENDABLE_KINDS or key.startswith(DURABLE_KEYS):
+            return b""
+        size, checksum = self._last.get(key, (0, 0))
+        new = body[size:] if zlib.crc32(memoryview(body)[:size]) == checksum else body
+        cost_bytes = len(new) + (0 if size else KEY_COST_BYTES)
+        if cost_bytes > self._left_bytes:
+            return b""
+        self._left_bytes -= cost_bytes
+        self._last[key] = len(body), zlib.crc32(body)
+        return new
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fingerprinter:
     """Makes the fingerprints of one run. The run's writer creates it, and sends it to each process that records."""
@@ -134,6 +172,7 @@ class Fingerprinter:
     """Whether values get a `Fingerprint` instead of a `ValueHash`. Those of durable actors never do."""
     _secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
     """The key of the hash. It stays in memory: with it, a reader of the run could confirm a guess."""
+    _reads: _Reads = field(default_factory=_Reads, repr=False, compare=False)
 
     @classmethod
     def repeatable(cls) -> Self:
@@ -145,6 +184,8 @@ class Fingerprinter:
         if frame == "calls" and type(once_id := row.get("call_id")) is RawValue:
             row["call_id"] = self._digest(row["key"], once_id.body)
         elif frame == "ops":
+            if self.reveals_values and hasattr(self, "_reads"):  # the run of a store of release 3.0 has no such column
+                self._add_new_bytes(row)
             self._replace_values(row)
             self._rename_keys(row)
         return row
@@ -154,6 +195,14 @@ class Fingerprinter:
         state = blake2b(f"{len(key)}:{key}".encode(errors="surrogatepass"), key=self._secret, digest_size=NUMBER_BYTES)
         state.update(body)
         return state.hexdigest()
+
+    def _add_new_bytes(self, row: Row) -> None:
+        if row.get("op") not in ("get", "get_many", "scan") or row.get("consistency") == "stale":
+            return  # the checker skips stale reads, and would then lack their bytes
+        parts = row.get("parts") or {row.get("key"): (None, row.get("value"))}
+        for key, (_, value) in parts.items():
+            if type(value) is RawValue and (new := self._reads.new_bytes(key, value)):
+                row.setdefault(NEW_BYTES, {})[key] = new.hex()
 
     def _replace_values(self, row: Row) -> None:
         if type(value := row.get("value")) is RawValue:

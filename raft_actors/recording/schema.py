@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 15
+RUN_FORMAT: Final = 16
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -31,6 +31,8 @@ INT64_MAX: Final = 2**63 - 1
 
 UNKNOWN_VALUE: Final = "?"
 """Stands in `parts` for the fingerprint of a sum that the client has not learned."""
+NEW_BYTES: Final = "new_bytes"
+"""The column of `ops` with the bytes that reads have returned. A check is faster with it, but does not need it."""
 UNKNOWN_WRITE: Final = "unknown_write"
 """The kind of an event whose details are a deleted row of `ops`: a write that may still take effect."""
 ACTIVATION: Final = "(wake)"
@@ -235,6 +237,11 @@ OPS: Final = FrameSchema(
         _for_parts("lost_us", "the rest of the time before that attempt", "µs"),
         _for_parts("server_wait_us", "in the server, until it had the committed entry, or the read index", "µs"),
         _for_parts("apply_us", "in the server, from then until the answer", "µs"),
+        _details(
+            NEW_BYTES,
+            "with `record_values`, the bytes of a read by key, in hex; of a value that has grown, only the new ones",
+            since_format=16,
+        ),
     ),
 )
 

@@ -74,6 +74,7 @@ from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, ri
 from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run, Size, conditions, until_a_failure
 from tests.benchmarks.stores import fresh_store
+from tests.benchmarks.timed_out_writes import run_timeouts
 from tests.campaigns.results import RESULTS, publishing_hint
 
 SIZE: Final = Size()
@@ -175,8 +176,20 @@ def busy(base: str | None, rounds: int, only_start: bool) -> None:
 )
 @click.option("--checks", is_flag=True, help="Instead, check and report large runs; about 5 minutes with a base.")
 @click.option("--faults", is_flag=True, help="Instead, analyse runs with many faults; about 5 minutes with a base.")
+@click.option("--timeouts", is_flag=True, help="Instead, check runs whose writes time out; about 15 minutes.")
+@click.option("--base-budget", default=10.0, show_default=True, help="With --timeouts, the base's seconds for a check.")
 @click.option("--ten-million", is_flag=True, help="Instead, load and check ten million operations once.")
-def analysis(base: str | None, turns: int, operations: int, checks: bool, faults: bool, ten_million: bool) -> None:
+def analysis(
+    *,
+    base: str | None,
+    turns: int,
+    operations: int,
+    checks: bool,
+    faults: bool,
+    timeouts: bool,
+    base_budget: float,
+    ten_million: bool,
+) -> None:
     """CPU time and memory of loading, summarising and reporting runs; about 2 minutes with a base."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the runs are removed
     if ten_million:
@@ -184,6 +197,10 @@ def analysis(base: str | None, turns: int, operations: int, checks: bool, faults
         return
     are_equal: dict[str, bool] = {}
     with compared_trees(base) as trees:
+        if timeouts:
+            click.echo(_text(list(run_timeouts(trees, base_budget, _say))))
+            click.echo("\nThe verdict, the CPU time of `check_run`, and by how much it has raised the peak of memory.")
+            return
         if faults:
             figures, are_equal = run_faults(trees, turns, _say)
         else:

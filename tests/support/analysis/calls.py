@@ -24,6 +24,8 @@ from raft_actors.analysis.checker.history import (
     WrongType,
 )
 from raft_actors.analysis.checker.search import Judgement, judge
+from raft_actors.recording.fingerprints import Fingerprinter, parse_fingerprint
+from raft_actors.recording.schema import RawValue, Row
 
 History: TypeAlias = list[Call]
 OK, UNKNOWN, NOT_DONE = Outcome.OK, Outcome.UNKNOWN, Outcome.NOT_DONE
@@ -69,8 +71,11 @@ Store: TypeAlias = tuple[Hashable, int, int]
 """The state of one key: its value, its version (0 if missing), and the number of its newest write."""
 
 
-def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
-    """Decides by brute force: tries every real-time order, every unreported version, and omitting uncertain calls."""
+def is_linearizable(calls: History, *, begins_empty: bool = True, by_size: bool = False) -> bool:
+    """Decides by brute force: tries every real-time order, every unreported version, and omitting uncertain calls.
+
+    `by_size`: as with hashes, only the size of an append's result is known. Question marks then stand for its text.
+    """
     counted = [call for call in calls if call.outcome is not NOT_DONE]
     named = [getattr(call.result, "version", None) or getattr(call.result, "current", None) or 0 for call in counted]
     top = max(named + [call.if_version or 0 for call in counted], default=0) + len(counted) + (not begins_empty)
@@ -84,7 +89,7 @@ def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
             fits(left - {number}, after)
             for number in left
             if all(counted[number].invoked <= (call.returned or 0) for call in due)
-            for result, after in effects(store, counted[number], top)
+            for result, after in effects(store, counted[number], top, by_size)
             if counted[number].outcome is UNKNOWN or agrees(counted[number].result, result)
         )
 
@@ -96,12 +101,15 @@ def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
     return any(fits(frozenset(range(len(counted))), store) for store in before)
 
 
-def effects(store: Store, call: Call, top: int) -> Iterator[tuple[Result, Store]]:
+def effects(store: Store, call: Call, top: int, by_size: bool = False) -> Iterator[tuple[Result, Store]]:
     """Yields each possible result of the call, with the next state. Writes of other keys make versions skip."""
     value, version, newest = store
     numbers = range(newest + 1, top + 1)
     if call.op is Op.GET:
-        yield Found(value=value, version=version), store
+        seen = getattr(call.result, "value", None)
+        if isinstance(seen, str) and value == "?" * len(seen):  # the first read tells what the text is
+            value = seen
+        yield Found(value=value, version=version), (value, version, newest)
     elif call.if_version is not None and call.if_version != version:
         yield Mismatch(current=version), store
     elif call.op is Op.PUT:
@@ -119,7 +127,8 @@ def effects(store: Store, call: Call, top: int) -> Iterator[tuple[Result, Store]
     elif not isinstance(value, str):
         yield WrongType(), store
     else:
-        yield from ((Written(version=number), (value + str(call.value), number, number)) for number in numbers)
+        whole = "?" * len(value + str(call.value)) if by_size else value + str(call.value)
+        yield from ((Written(version=number), (whole, number, number)) for number in numbers)
 
 
 def agrees(told: Result | None, computed: Result) -> bool:
@@ -182,6 +191,52 @@ def history_with_blind_deletes(rng: random.Random) -> History:
     for _ in range(rng.choice((0, 1, 2))):
         change_one(calls, rng)
     return history(*(replace(each, result=Deleted(found=None)) if each.op is Op.DELETE else each for each in calls))
+
+
+def history_with_open_writes(rng: random.Random) -> History:
+    """Returns a random history in which half of the writes time out. Some take effect long after their timeout, some
+    have a condition, and some append nothing. Some histories are corrupted."""
+    store: Store = (None, 0, 0)
+    calls: History = []
+    writes = rng.choice(((Op.APPEND,), (Op.PUT, Op.DELETE), (Op.APPEND, Op.APPEND, Op.PUT, Op.DELETE)))
+    count = rng.randint(3, 8)
+    for number in range(count):
+        op = Op.GET if number == count - 1 or rng.randrange(4) == 0 else rng.choice(writes)
+        value = rng.choice(("a", "a", "b", "b", "ab", "ba", "", "", 1)) if op in (Op.PUT, Op.APPEND) else UNSEEN
+        made = call(op, 0, 0, None, value=value, outcome=OK if op is Op.GET else rng.choice((OK, UNKNOWN)))
+        if op in (Op.PUT, Op.DELETE) and rng.randrange(4) == 0:
+            made = replace(made, if_version=rng.choice((store[1], store[1], 0)))
+        # A faulty store may apply a write twice, or not at all.
+        for _ in range(rng.choice((0, 1, 1, 1, 1, 2)) if made.outcome is UNKNOWN else 1):
+            store = (*store[:2], store[2] + rng.choice((0, 0, 1)))  # a write of another key
+            result, store = next(effects(store, made, store[2] + 1))
+            made = replace(made, result=result if made.outcome is OK else None)
+        delay = rng.choice((0, 0, 20, 60)) if made.outcome is UNKNOWN else 0
+        calls.append(with_times(made, 10 * number - delay, rng.choice((10, 30)), rng))
+    for _ in range(rng.choice((0, 0, 1, 2))):
+        change_one(calls, rng)
+    return history(*calls)
+
+
+def as_recorded(calls: History, rng: random.Random, *, reveals_values: bool) -> History:
+    """Replaces the values with fingerprints. Some are too long for a fingerprint to show them, and the bytes of some
+    reads are missing or wrong."""
+    fingerprinter, width = Fingerprinter(reveals_values=reveals_values), rng.choice((1, 6, 16))
+
+    def row_of(op: Op, value: Hashable) -> Row:
+        body = b"".join(letter.encode() * width for letter in str(value))
+        raw = RawValue("str" if isinstance(value, str) else "int", body)
+        return fingerprinter.apply("ops", {"op": op.value, "key": "k", "value": raw})
+
+    def recorded(one: Call) -> Call:
+        if isinstance(one.result, Found) and one.result.value not in (UNSEEN, None):
+            row = row_of(one.op, one.result.value)
+            new = bytes.fromhex(row.get("new_bytes", {}).get("k", ""))
+            new = rng.choice((new, new, new, new, b"", new[::-1], b"a" * width))
+            return replace(one, result=replace(one.result, value=parse_fingerprint(row["value"]), new_bytes=new))
+        return one if one.value is UNSEEN else replace(one, value=parse_fingerprint(row_of(one.op, one.value)["value"]))
+
+    return [recorded(one) for one in calls]
 
 
 def with_times(call: Call, at: int, widest: int, rng: random.Random) -> Call:

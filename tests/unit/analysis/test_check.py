@@ -54,10 +54,10 @@ TORN = [
 """A read sees half of a batch, although each key alone is linearizable."""
 
 
-ENDLESS = [op("append", 0, status="unknown", value=str(Fingerprint.of("str", b"%c" % (97 + n)))) for n in range(24)]
+ENDLESS = [op("append", 0, status="unknown", value=str(Fingerprint.of("str", b"%02d" % n))) for n in range(24)]
 ENDLESS = [row | {"op_id": f"append {n}", "t_return": None} for n, row in enumerate(ENDLESS)]
-ENDLESS.append(op("get", 20, version=12, value=str(Fingerprint.of("str", b"z" * 12)), found=True))
-"""Appends of unknown outcome, and a read as long as half of them: each order of each half has to be tried."""
+ENDLESS.append(op("get", 20, version=12, value=str(Fingerprint.of("str", b"z" * 24)), found=True))
+"""Appends of unknown outcome, and a read as long as half of them: without its bytes, each half has to be tried."""
 
 
 def recorded(path: Path, rows: Sequence[Row], faults: Sequence[Row] = (), began: str = "") -> Path:
@@ -240,7 +240,11 @@ class TestVerdicts:
             rows.append(op("get", 20 * number + 10, found=False, consistency="linearizable"))
         verdict = checked(recorded(tmp_path / "run", rows, began="created"))
         assert verdict.judgement is Judgement.UNKNOWN
-        assert verdict.reasons == ("key 'k': no checker reached a verdict, give it more time",)
+        assert verdict.reasons == (
+            "key 'k': no checker reached a verdict, give it more time. The key has 20 writes of unknown outcome, "
+            "counting possible expiries. If the key stays undecided, record the run again with longer timeouts, so "
+            "that fewer outcomes are unknown",
+        )
 
     @pytest.mark.parametrize("rows", [[], [op("put", 0, status="not_done"), op("get", 10, status="unknown")]])
     def test_a_run_without_any_result_gives_unknown(self, tmp_path: Path, rows: list[Row]) -> None:
@@ -569,6 +573,10 @@ class TestTheCommand:
         result = invoke(path, "--memory-budget", 8)
         assert result.exit_code == 3, result.output
         assert "its search kept 8 MB: permit more" in result.stdout
+        assert "The key has 24 writes of unknown outcome" in result.stdout
+        assert "record the run again with record_values=True" in result.stdout
+        with_bytes = [*ENDLESS[:-1], ENDLESS[-1] | {"new_bytes": {"k": (b"z" * 24).hex()}}]
+        assert invoke(recorded(tmp_path / "again", with_bytes, began="created"), "--memory-budget", 8).exit_code == 1
 
     @pytest.mark.parametrize(("bound_ns", "searches"), [(0, 1), (1, 2)])
     def test_the_time_budget_is_of_all_searches_together(

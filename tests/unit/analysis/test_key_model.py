@@ -6,8 +6,10 @@ the checker, to show that the comparison finds them.
 
 from __future__ import annotations
 
+import os
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final
 
@@ -17,17 +19,20 @@ from hypothesis import strategies as st
 
 from raft_actors.analysis.checker import search
 from raft_actors.analysis.checker.history import (
+    Found,
     Op,
     Written,
     WrongType,
 )
-from raft_actors.analysis.checker.model import UNHEARD, KeyModel
+from raft_actors.analysis.checker.model import BEGINNING, UNHEARD, KeyModel
 from raft_actors.analysis.checker.search import Judgement
 from tests.support.analysis.calls import (
     History,
     any_history,
+    as_recorded,
     history,
     history_with_blind_deletes,
+    history_with_open_writes,
     is_linearizable,
     judgement,
 )
@@ -40,6 +45,8 @@ _ranks, _relevant, _number_of = search._ranks, search._relevant, KeyModel._numbe
 RANDOM_COUNT: Final = 10_000
 """The number of histories for the correct checker. A planted bug needs fewer."""
 FAULTY_COUNT: Final = 1_500
+OPEN_COUNT: Final = int(os.environ.get("HISTORIES", "1000"))
+"""The number of histories with many open writes. After a change of the search, run it once with HISTORIES=40000."""
 
 
 def takes_effect_against_invocation(calls: History) -> bool:
@@ -82,6 +89,63 @@ FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
     ),
     "rejected for another type, whatever there is": ("KeyModel._wrong_type", lambda model, state, call: state),
 }
+
+
+def judgements_with_open_writes(seed: int) -> Iterator[tuple[str, bool, Judgement]]:
+    """Yields who has judged one random history, the oracle's answer, and the judgement. A pass is asked alone too,
+    because in so small a history the first pass with a verdict hides the others."""
+    rng = random.Random(seed)
+    plain = history_with_open_writes(rng)
+    form = rng.choice(("plain", "values", "values", "hashes", "hashes"))
+    calls = plain if form == "plain" else as_recorded(plain, rng, reveals_values=form == "values")
+    is_legal = is_linearizable(plain, by_size=form == "hashes")
+    yield "all", is_legal, judgement(calls)
+    known = search._History(
+        _relevant(calls), BEGINNING, search._Hints(search.bodies_read(calls), rng.sample(range(1, 12), 2))
+    )
+    guesses = (search._guess_timely, search._guess_late) if known.open_calls else ()
+    for each in (*guesses, search._refine, search._exact):
+        *_, found = each(known)
+        assert isinstance(found, Judgement)
+        yield each.__name__, is_legal, found
+
+
+def is_wrong(who: str, is_legal: bool, found: Judgement) -> bool:
+    is_excused = who.startswith("_guess") and found is Judgement.UNKNOWN
+    return not is_excused and found is not (Judgement.OK if is_legal else Judgement.ILLEGAL)
+
+
+PASS_FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
+    "an order may use a write twice": ("search._Walk.overused", lambda walk: set()),
+    "an append hides the write before it": ("search._hides_earlier_write", lambda call: True),
+    "all open writes have one effect": ("search.class_of", lambda value: None),
+    "no bytes are visible": ("lookahead.Goal.has_at", lambda goal, offset, piece: False),
+    "a put keeps the value before it": ("lookahead._overwrites", lambda write: not isinstance(write.value, str)),
+    "bytes need no confirmation": (
+        "search.bodies_read",
+        lambda calls: {c.result.value: c.result.new_bytes for c in calls if isinstance(c.result, Found)},
+    ),
+}
+
+
+class TestOpenWrites:
+    @pytest.mark.long
+    @pytest.mark.timeout(0 if "HISTORIES" in os.environ else None)
+    def test_each_pass_agrees_with_the_oracle(self) -> None:
+        told: Counter[tuple[str, bool, Judgement]] = Counter()
+        for seed in range(OPEN_COUNT):
+            for answer in judgements_with_open_writes(seed):
+                assert not is_wrong(*answer), seed
+                told[answer] += 1
+        assert min(told["all", True, Judgement.OK], told["all", False, Judgement.ILLEGAL]) > OPEN_COUNT // 5
+        assert told["_guess_timely", True, Judgement.UNKNOWN] > OPEN_COUNT // 50, "late writes need another pass"
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("why", PASS_FAULTS)
+    def test_a_pass_with_a_planted_bug_differs_from_the_oracle(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+        place, fault = PASS_FAULTS[why]
+        monkeypatch.setattr(f"raft_actors.analysis.checker.{place}", fault)
+        assert any(is_wrong(*answer) for seed in range(FAULTY_COUNT) for answer in judgements_with_open_writes(seed))
 
 
 class TestAgainstTheOracle:

@@ -18,7 +18,7 @@ from raft_actors.analysis.answers import was_anything_lost
 from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.recording.fingerprints import Fingerprinter
+from raft_actors.recording.fingerprints import READ_BYTES_MAX, Fingerprinter
 from raft_actors.recording.schema import RawValue, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.client.world import FakeGroup, FakeServers
@@ -94,6 +94,29 @@ def test_a_hash_shows_equality_only_within_one_key_of_one_run() -> None:
         (one, "pi", b"n7"),
     ]
     assert len({fingerprint(*each)[-32:] for each in different}) == len(different)
+
+
+def new_bytes(fingerprinter: Fingerprinter, body: bytes, key: str = "k", op: str = "get", **more: object) -> bytes:
+    value = RawValue("str", body)
+    row: Row = {"key": key, "value": value} if op in ("get", "put") else {"parts": {key: [1, value]}}
+    return bytes.fromhex(fingerprinter.apply("ops", row | {"op": op} | more).get("new_bytes", {}).get(key, ""))
+
+
+@pytest.mark.parametrize("op", ["get", "get_many", "scan"])
+def test_only_with_record_values_does_a_read_record_its_new_bytes(op: str) -> None:
+    long, revealing = SECRET.encode() * 2, Fingerprinter(reveals_values=True)
+    assert not new_bytes(Fingerprinter(), long, op=op)
+    assert not new_bytes(revealing, long, ".durable/data/a/0/a/pin", op)
+    assert not new_bytes(revealing, long, op=op, consistency="stale")
+    assert not new_bytes(revealing, long, op="put")
+    reads = [long, long, long + b"more", b"other" + long]
+    assert [new_bytes(revealing, body, op=op) for body in reads] == [long, b"", b"more", b"other" + long]
+
+
+def test_a_process_records_a_limited_number_of_bytes() -> None:
+    revealing = Fingerprinter(reveals_values=True)
+    sizes = [len(new_bytes(revealing, bytes(READ_BYTES_MAX // 3), key)) for key in "abcd"]
+    assert sizes == [READ_BYTES_MAX // 3] * 2 + [0, 0]
 
 
 def test_a_durable_state_and_a_once_id_have_a_keyed_hash_even_with_record_values() -> None:
