@@ -355,7 +355,7 @@ def _draw(verdict: analysis.RunVerdict, directory: Path) -> None:
 
 
 def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
-    """Renders the verdict. The table format lists the suspect calls only if the verdict is "illegal"."""
+    """Renders the verdict. The calls that have no order are listed even if a gap may explain them."""
     document = verdict.document()
     rows = verdict.failing_rows()
     if output == "table":
@@ -366,9 +366,8 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
         phrases = {"ok": f"{verb} linearizable", "illegal": f"{verb} not linearizable"}
         phrase = phrases.get(document["judgement"], "could not be decided")
         lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *verdict.reasons, *verdict.limits]
-        shows_rows = document["judgement"] == "illegal"
         text = "\n".join(map(printable, lines))
-        return f"{text}\n\n{wording.printable_table(rows)}" if shows_rows else text
+        return f"{text}\n\n{wording.printable_table(rows)}" if len(rows) else text
     texts = {name: "string" for name, kind in rows.dtypes.items() if kind == "object"}
     return _dump(output, document | {"failing": _plain_rows(rows.astype(texts))})
 

@@ -46,6 +46,7 @@ FIELDS: Final[dict[str, Any]] = {
     "other_clocks": [str],
     "clock_bounds_ns": {str: _COUNT},
     "clients_cut_off": _COUNT,
+    "labels_cut_off": [str],
 }
 """What each field may hold: a type, one of several types, an int in a range, a list of such things, a dict with any
 names (`{str: ...}`), or a dict with fixed names."""

@@ -36,6 +36,7 @@ GAPS: Final = {
 }
 """The entries of `Run.meta` that count lost rows by frame, each with the end of the sentence that reports a count."""
 ACTORS_NAMED_MAX: Final = 3
+LABELS_NAMED_MAX: Final = 10
 REPR_VALUES_MAX: Final = 6
 
 
@@ -196,9 +197,12 @@ def clients_cut_off(run: Run) -> list[str]:
     """Returns a sentence if client processes have not confirmed their last rows."""
     if not (count := run.meta.get("clients_cut_off")):
         return []
+    labels = run.meta.get("labels_cut_off", [])
+    names = [f"{label!r:.80}" for label in labels[:LABELS_NAMED_MAX]] + ["..."] * (len(labels) > LABELS_NAMED_MAX)
+    processes = counted(count, "client process", "client processes") + (f" ({', '.join(names)})" if names else "")
     return [
-        f"the last writes of {counted(count, 'client process', 'client processes')} may have no rows: a client was "
-        "still at work when the run ended, had connected in an earlier run, or ended before it called close()"
+        f"the last writes of {processes} may have no rows: a client has died or was killed, was still at work when the "
+        "run ended, or had connected in an earlier run"
     ]
 
 

@@ -973,7 +973,8 @@ def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
         # An earlier release accepted any options, and a state that holds such a client must still load.
         options = options | {"allow_pickle": bool(options["allow_pickle"])}
         client = Client.__new__(Client)
-        unchecked(Client.__init__)(client, group, **options, record=find_recorder(group) if records else None)
+        recorder = find_recorder(group, label=options.get("label")) if records else None
+        unchecked(Client.__init__)(client, group, **options, record=recorder)
     client._passes_on_recording = records and connection() is None
     return client
 

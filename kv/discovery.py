@@ -91,7 +91,7 @@ def connect(
             limits=decode_genesis_settings(settings)[0] if settings else None,
             label=label,
             faults=may_have_faults(name, running),
-            record=recorder_of(name, running, connect_timeout_s),
+            record=recorder_of(name, running, connect_timeout_s, label),
             likely_leader=running.get("likely_leader"),
         )
         if label is not None and client._faults:

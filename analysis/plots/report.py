@@ -211,11 +211,13 @@ def _by_fault(run: Run, title: str) -> str:
 
 
 def _violations(verdict: RunVerdict) -> Iterator[str]:
-    """Renders the calls of each linearizability violation."""
-    if verdict.judgement is not Judgement.ILLEGAL:
+    """Renders the calls of each linearizability violation, even if a gap may explain it."""
+    if not (verdict.order.calls or verdict.illegal):
         return
     shown: list[Verdict | OrderVerdict] = [verdict.order] if verdict.order.calls else []
     yield "<h2>The calls that have no order</h2>"
+    if verdict.judgement is not Judgement.ILLEGAL:
+        yield "<p>These calls prove no violation, for the reasons that the verdict gives.</p>"
     for each in [*shown, *verdict.illegal[:TIMELINES_MAX]]:
         yield picture("", timeline_of(each), "as-drawn", alt="A timeline of the calls")
     yield table("The same as rows", verdict.failing_rows())

@@ -122,5 +122,5 @@ def _start_store(name: str, setup: Setup, data_dir: str) -> Path:
         faults=True,
     )
     (path,) = results_of([find_actor(recorder_name(name)).directory.remote()])
-    Records(find_recorder(name), None).record_event(COMMAND, line=setup.command)
+    Records(find_recorder(name, enrols=False), None).record_event(COMMAND, line=setup.command)
     return Path(path)

@@ -325,7 +325,7 @@ def _running(clients: Sequence[DemoClient]) -> Iterator[None]:
 
 def _kill(name: str) -> Killed:
     """Kills the leader's process, and records the kill in the run."""
-    recorder = find_recorder(name)
+    recorder = find_recorder(name, enrols=False)
     with StatusPoller(name) as poller:  # a new one, because the drops may have caused an election
         status = poller.wait_for(lambda status: status.leader is not None, "a leader", STALL_S)
     killed = kill_leader(status)

@@ -126,7 +126,9 @@ def check_version(group: str, version: str) -> None:
         )
 
 
-def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteRecorder | None:
+def recorder_of(
+    name: str, running: RunningOptions, timeout_s: float, label: str | None = None
+) -> RemoteRecorder | None:
     """Returns the group's recorder, or None if the group is not recorded. Raises `RecorderUnreachable`.
 
     The process that starts a group creates the recorder shortly after the group itself. A client that connects in
@@ -138,7 +140,7 @@ def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteR
         # Waiting is pointless if the keeper expects no recorder any more, or could not be asked.
         is_late = running.get("recorded", True) or time.monotonic() > deadline_s
         try:
-            recorder = find_recorder(name, timeout_s)
+            recorder = find_recorder(name, timeout_s, label=label)
         except RecorderUnreachable:  # the actor may be registered by name, but not be running yet
             if is_late:
                 raise

@@ -8,6 +8,10 @@ The thread sends one message per *round*, every `SEND_INTERVAL_S` or when it is 
 message also says whether more rows may come. So if this process is killed, or the run ends while it is at work, the
 recorder knows that rows may be missing.
 
+A process can also die right after a write, before it has said anything. So it *enrols* when its first client connects,
+sends a message at least every second, and *signs off* when it leaves Ray. If an enrolled process is silent at the end
+of the run, rows may be missing too.
+
 Rows take the way that is still open:
 
     a worker's task or actor has ended   the rows are sent before Ray disconnects the worker
@@ -39,6 +43,7 @@ from weakref import WeakValueDictionary, ref
 
 from ray.exceptions import RayError
 
+from raft_actors.client.operation_rows import client_name
 from raft_actors.client.ray_servers import call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
 from raft_actors.clock import Wakeup
@@ -51,6 +56,7 @@ from raft_actors.network.actors import (
     head_timeout,
     is_worker,
     result_of,
+    runtime_context,
 )
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 from raft_actors.network.names import recorder_name
@@ -74,6 +80,8 @@ ANSWER_TIMEOUT_S: Final = 10.0
 """How long a new client waits for the recorder."""
 COMPARE_S: Final = 10.0
 """Seconds between two comparisons of this machine's clock with the recorder's. Any drift adds to the error bound."""
+LABELS_MAX: Final = 5
+"""A gap names this many of a process's clients, the newest ones."""
 ROWS_WAITING_MAX: Final = 50_000
 """Rows that one process holds for the recorder; more are dropped and counted."""
 
@@ -147,6 +155,12 @@ class RemoteRecorder:
         """Counts of dropped rows already reported to the recorder actor."""
         self._name = secrets.token_hex(6)
         """Identifies this process in its messages."""
+        self._labels: tuple[str, ...] = ()
+        """The labels of this process's clients. Empty if the process does not enrol."""
+        self._enrolled_labels: tuple[str, ...] = ()
+        """Those that the recorder actor has confirmed since the last sign-off."""
+        self._has_signed_off = False
+        self._sent_at_s = time.monotonic()
         self._has_worked = False
         """Whether a row since the last round has shown work."""
         self._more_may_come = False
@@ -173,8 +187,35 @@ class RemoteRecorder:
     def resume(self) -> None:
         """Undoes `close`, for a client that is used again."""
         with self._switching:
-            if self.closed:
-                self._start()
+            if not self.closed:
+                return
+            self._has_signed_off = False
+            self._start()
+        if self._labels:
+            self.send_now(HEARTBEAT_S)  # enrols again, before the client's first write
+
+    def enrol(self, label: str, timeout_s: float) -> None:
+        """Tells the recorder actor that a client of this process may write from now on. Raises RayError."""
+        if not hasattr(self._actor, "enrol"):  # a running store of release 3.0 lacks it
+            return
+        if label in self._enrolled_labels and not self._has_signed_off:
+            return
+        self._labels = (*(each for each in self._labels if each != label), label)[-LABELS_MAX:]
+        self._has_signed_off = False
+        try:
+            self._send_labels(timeout_s)
+        except RayError:
+            if not self._enrolled_labels:  # otherwise only the label is missing, and the next round sends it
+                raise
+
+    def _send_labels(self, timeout_s: float) -> None:
+        labels, worker_id = self._labels, runtime_context().get_worker_id() if is_worker() else None
+        result_of(self._actor.enrol.remote(self._name, labels, worker_id), timeout_s)
+        self._enrolled_labels = labels
+
+    def sign_off(self) -> None:
+        """Like `flush`, for a process that may end next. Its silence is then no gap, unless it records more work."""
+        self._send(is_last=True, signs_off=True)
 
     @property
     def closed(self) -> bool:
@@ -226,7 +267,7 @@ class RemoteRecorder:
         self._wakeup.wake()
         return not self.closed and sent.wait(timeout_s)
 
-    def _send(self, *, is_last: bool) -> None:
+    def _send(self, *, is_last: bool, signs_off: bool = False) -> None:
         """Sends the buffered rows. Unless `is_last`, announces more rows while this process is at work.
 
         For example, three rounds find 5 puts, no rows, and no rows. The first sends the rows, and announces more. The
@@ -244,13 +285,27 @@ class RemoteRecorder:
             batch = self._take_batch()
             has_news = bool(batch.written or batch.dropped) or announced_more != batch.more_may_come
             if has_left_ray():
-                if has_news:
+                if has_news or self._enrolled_labels:
                     self._forward(batch, has_worked)
                 return
-            if not self._has_run_ended and (has_news or time.monotonic() >= self._heartbeat_at_s):
+            self._has_signed_off = signs_off or (self._has_signed_off and not has_worked)
+            if not self._has_run_ended and (has_news or self._is_heartbeat_due()):
                 self._append(batch)
+            if not self._has_run_ended:  # after the rows: a process whose rows have not arrived must stay enrolled
+                self._update_enrolment()
             if self._has_run_ended and has_worked:
                 self._report_gap_to_newer_run()
+
+    def _is_heartbeat_due(self) -> bool:
+        due_s = self._sent_at_s + HEARTBEAT_S if self._labels and not self._has_signed_off else math.inf
+        return time.monotonic() >= min(due_s, self._heartbeat_at_s)
+
+    def _update_enrolment(self) -> None:
+        if self._has_signed_off and self._enrolled_labels:
+            self._enrolled_labels = ()
+            result_of(self._actor.sign_off.remote(self._name), SEND_TIMEOUT_S)
+        elif not self._has_signed_off and self._labels != self._enrolled_labels:
+            self._send_labels(SEND_TIMEOUT_S)
 
     def _take_batch(self) -> RowBatch:
         if time.monotonic() >= self._compare_at_s and not (self._has_run_ended or has_left_ray()):
@@ -262,6 +317,7 @@ class RemoteRecorder:
 
     def _append(self, batch: RowBatch) -> None:
         """Calls the recorder actor, whose end is the end of the run. Raises RayError."""
+        self._sent_at_s = time.monotonic()
         try:
             if self._heartbeat_at_s < math.inf:  # `begin_heartbeats` has turned heartbeats on
                 self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
@@ -273,9 +329,12 @@ class RemoteRecorder:
             self._has_run_ended = True
 
     def _forward(self, batch: RowBatch, has_worked: bool) -> None:
-        """Sends the batch through a server on this node. If that fails, the next batch reports the rows as dropped."""
+        """Sends the batch through a server on this node, which also signs off. If that fails, the next batch reports
+        the rows as dropped."""
         data = encode_forwarded(self._clock, has_worked, batch)
-        if not call_local_server(self.group, IpcKind.ROWS, data, SEND_TIMEOUT_S):
+        if call_local_server(self.group, IpcKind.ROWS, data, SEND_TIMEOUT_S):
+            self._enrolled_labels = ()
+        else:
             self._dropped -= Counter(batch.dropped)
             for frame, lines in batch.written:
                 self._rows.count_dropped(frame, lines.row_count)
@@ -305,12 +364,12 @@ class RemoteRecorder:
             )
 
     def close(self) -> None:
-        """Sends the buffered rows and stops the thread."""
+        """Sends the buffered rows, signs off and stops the thread."""
         with self._switching:
             self._stop.set()
             self._wakeup.wake()
             self._thread.join(SEND_TIMEOUT_S)
-        self.flush()
+        self.sign_off()
 
     def _record_open_work(self) -> None:
         for each in self._open_work:
@@ -379,7 +438,7 @@ def _close_at_disconnect() -> None:
         if recorder.closed:
             continue
         if is_worker():
-            recorder._send(is_last=not has_unfinished_writes(recorder.group))
+            recorder._send(is_last=not has_unfinished_writes(recorder.group), signs_off=True)
         else:
             end_clients(recorder.group, keep_unflushed=True)
             recorder.close()
@@ -392,22 +451,26 @@ def _flush_at_exit() -> None:
         recorder.flush()
 
 
-def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteRecorder | None:
+def find_recorder(
+    group: str, timeout_s: float = ANSWER_TIMEOUT_S, *, label: str | None = None, enrols: bool = True
+) -> RemoteRecorder | None:
     """Returns the `RemoteRecorder` shared by this process's clients of the group; None if it is not recorded.
 
+    `label` is that of the connecting client. `enrols` is False for a caller that is no client.
     Raises `RecorderUnreachable`.
     """
     if connection() is None:
         return None
     try:
-        actor = find_actor(recorder_name(group))
-        known = next((recorder for recorder in _recorders() if recorder.is_for(actor)), None)
-        if known is not None:
-            return known
-        if actor is None:
+        if (actor := find_actor(recorder_name(group))) is None:
             return None
-        clock, fingerprinter = result_of(actor.join.remote(), min(timeout_s, ANSWER_TIMEOUT_S))
-        return RemoteRecorder(group, actor, clock, fingerprinter)
+        until_s = time.monotonic() + (timeout_s := min(timeout_s, ANSWER_TIMEOUT_S))
+        recorder = next((recorder for recorder in _recorders() if recorder.is_for(actor)), None)
+        if recorder is None:
+            recorder = RemoteRecorder(group, actor, *result_of(actor.join.remote(), timeout_s))
+        if enrols:
+            recorder.enrol(label or client_name(), max(SEND_INTERVAL_S, until_s - time.monotonic()))
+        return recorder
     except ACTOR_ENDED:
         return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:

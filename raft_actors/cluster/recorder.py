@@ -17,6 +17,8 @@ import itertools
 import platform
 import threading
 import time
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -54,12 +56,14 @@ from raft_actors.network.actors import (
     detached,
     find_actor,
     get,
+    head_timeout,
     result_of,
     this_node_id,
 )
 from raft_actors.network.head import ask_head, note_change
 from raft_actors.network.names import faults_name, recorder_name
 from raft_actors.network.priority import with_priority_if_needed
+from raft_actors.network.ray_internals import was_reaped_as_idle
 from raft_actors.peer.event_journal import PeerEvent
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.fingerprints import Fingerprinter
@@ -76,7 +80,18 @@ LAST_ROWS_S: Final = 3 * SEND_INTERVAL_S
 those rows the checker could report a false violation, because other clients may have read the writes that the rows
 record."""
 LAST_SEEN_AFTER_S: Final = 5 * HEARTBEAT_S
-"""Seconds of silence after which the last message of a durable actor's process becomes an event."""
+"""Seconds of silence after which the last message of a durable actor's process becomes an event, and after which the
+recorder asks Ray what has become of a worker."""
+
+
+@dataclass(slots=True)
+class _Enrolment:
+    """A client process that has not signed off."""
+
+    labels: Sequence[str]
+    worker_id: str | None
+    """None for a driver, and for a worker that is known to have ended."""
+    heard_at_s: float
 
 
 class _MemberClock(NamedTuple):
@@ -123,6 +138,9 @@ class RunRecorder:
         self._samples = Samples()
         self._unfinished: set[str] = set()
         """Client processes that may hold more rows. A process still listed at the end was killed or is still busy."""
+        self._enrolled: dict[str, _Enrolment] = {}
+        """By sender. A process that is silent at the end may have died after a write, before it could announce that."""
+        self._closing_since_s = 0.0
         self._last_seen: dict[str, int] = {}
         """By sender: the run's time at which a durable actor's process last called `append_with_heartbeat`."""
         self._injectors = itertools.count(1)
@@ -143,6 +161,14 @@ class RunRecorder:
     def join(self) -> tuple[RunClock, Fingerprinter]:
         """Returns what a process needs in order to record rows of this run."""
         return self._writer.clock, self._writer.fingerprinter
+
+    def enrol(self, sender: str, labels: Sequence[str], worker_id: str | None) -> None:
+        """Notes a process whose clients may write. It sends a message every second until it signs off."""
+        self._enrolled[sender] = _Enrolment(labels, worker_id, time.monotonic())
+
+    def sign_off(self, sender: str) -> None:
+        if sender not in self._unfinished:  # otherwise the process is a gap, which needs its labels
+            self._enrolled.pop(sender, None)
 
     def now_ns(self) -> int:
         """Returns the run's current time, for processes on other machines."""
@@ -182,6 +208,8 @@ class RunRecorder:
         if self._has_ended:  # the closing writer would count these rows as dropped from a full buffer
             return
         (self._unfinished.add if more_may_come else self._unfinished.discard)(sender)
+        if (enrolment := self._enrolled.get(sender)) is not None:
+            enrolment.heard_at_s = time.monotonic()
         for frame, lines in written:
             self._writer.note_clock(frame, boot, bound_ns)
             self._writer.append(frame, lines)
@@ -201,6 +229,7 @@ class RunRecorder:
         clock, has_worked, batch = decode_forwarded(b"".join(fragments))
         if clock.is_of(self._writer.clock):
             self.append(*batch)
+            self.sign_off(batch.sender)
         elif has_worked:  # the worker belongs to an earlier run
             self._unfinished.add(batch.sender)
         return True
@@ -221,24 +250,50 @@ class RunRecorder:
         with self._closing:
             if not self._stop.is_set():
                 self._stop.set()
+                self._closing_since_s = time.monotonic()
                 time.sleep(LAST_ROWS_S)
                 self._thread.join(10.0)
                 self._try_to_collect()
                 self._wait_for_clients()
                 self._record_last_seen(0.0)
             self._has_ended = True
-            self._writer.close(clients_cut_off=len(self._unfinished))
+            senders = self._unfinished | self._silent_since(self._closing_since_s).keys()
+            labels = {
+                label for sender, each in self._enrolled.copy().items() if sender in senders for label in each.labels
+            }
+            self._writer.close(clients_cut_off=len(senders), labels_cut_off=sorted(labels))
         return self.directory()
 
     def _wait_for_clients(self) -> None:
-        """Waits briefly until no client is at work, so that a periodic write, such as a status report, is no gap."""
+        """Waits briefly until each client has spoken and is not at work, so that a periodic write is no gap."""
+        self._sign_off_reaped_workers(self._closing_since_s)
         until_s = time.monotonic() + 2 * LAST_ROWS_S
-        while self._unfinished and time.monotonic() < until_s:
+        while (self._unfinished or self._silent_since(self._closing_since_s)) and time.monotonic() < until_s:
             time.sleep(0.01)
+        self._sign_off_reaped_workers(self._closing_since_s)  # Ray may have ended one meanwhile
+
+    def _silent_since(self, since_s: float) -> dict[str, _Enrolment]:
+        return {sender: each for sender, each in self._enrolled.copy().items() if each.heard_at_s < since_s}
+
+    def _sign_off_reaped_workers(self, silent_since_s: float) -> None:
+        """Ray ends an idle worker without a warning, so that worker cannot sign off itself."""
+        for sender, enrolment in self._silent_since(silent_since_s).items():
+            if enrolment.worker_id is None:
+                continue
+            try:
+                with head_timeout(ANSWERED_S):
+                    was_idle = was_reaped_as_idle(enrolment.worker_id)
+            except Exception:  # such as a silent head; the run must close all the same, and then reports a gap
+                return
+            if was_idle:
+                self.sign_off(sender)
+            if was_idle is not None:
+                enrolment.worker_id = None
 
     def _collect_for_ever(self) -> None:
         while not self._stop.wait(COLLECT_INTERVAL_S):
             self._record_last_seen(LAST_SEEN_AFTER_S)
+            self._sign_off_reaped_workers(time.monotonic() - LAST_SEEN_AFTER_S)
             self._try_to_collect()
 
     def _try_to_collect(self) -> None:

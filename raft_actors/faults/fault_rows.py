@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from time import monotonic_ns as now_ns
 from typing import Final
 
@@ -48,7 +49,8 @@ class FaultRows:
         """Writes the rows that have changed, including those that change meanwhile. Logs a failure."""
         async with self._writing:
             try:
-                while self._changed() and (recorder := await asyncio.to_thread(find_recorder, self._group)):
+                find = partial(find_recorder, self._group, enrols=False)  # a shutdown kills the injector
+                while self._changed() and (recorder := await asyncio.to_thread(find)):
                     for fault in self._changed():
                         self._written[fault.fault_id] = _version(fault)
                         offset_ns = self._offsets_ns.setdefault(fault.first_id, recorder.now_ns() - now_ns())

@@ -403,8 +403,8 @@ WORKER_TABLE: Final = Ability(
     "ray.core.generated.gcs_pb2:WorkerTableData",
     "ray.core.generated.common_pb2:NODE_OUT_OF_MEMORY",
     "ray._raylet:GlobalStateAccessor.get_worker_info",
-    *_fields("WorkerTableData", "exit_type", "end_time_ms", "worker_address"),
-    loss="kills by Ray's memory monitor are not reported",
+    *_fields("WorkerTableData", "exit_type", "exit_detail", "is_alive", "end_time_ms", "worker_address"),
+    loss="kills by Ray's memory monitor are not reported, and a recorded run takes a reaped idle worker for a crash",
 )
 
 
@@ -417,6 +417,17 @@ def out_of_memory_kill(worker_id: bytes) -> tuple[str, float] | None:
     if data is None or (row := message.FromString(data)).exit_type != out_of_memory:
         return None
     return row.worker_address.ip_address, row.end_time_ms / 1000
+
+
+def was_reaped_as_idle(worker_id: str) -> bool | None:
+    """Whether Ray has ended this worker because it had no task. None if the worker is not known to have ended."""
+    if (found := WORKER_TABLE.find()) is None:
+        return False
+    tables, message, *_ = found
+    data = ask_head(lambda: tables().get_worker_info(ray.WorkerID.from_hex(worker_id)))
+    if data is None or (row := message.FromString(data)).is_alive:
+        return None
+    return "because it was idle" in row.exit_detail  # other words cost a needless gap, but never a false verdict
 
 
 # -- this process ------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import socket
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -206,10 +206,11 @@ class RunWriter(Closing):
     def count_dropped(self, frame: str, row_count: int) -> None:
         self._buffer.count_dropped(frame, row_count)
 
-    def close(self, timeout_s: float = 10.0, *, clients_cut_off: int = 0) -> None:
+    def close(self, timeout_s: float = 10.0, *, clients_cut_off: int = 0, labels_cut_off: Sequence[str] = ()) -> None:
         """Writes the buffered rows, stops the thread and completes `meta.json`. A second call does nothing more.
 
         `clients_cut_off`: the number of processes that never confirmed their last rows, which may be missing.
+        `labels_cut_off`: the labels of their clients, as far as they are known.
 
         Raises `DaemonFailed` when the thread failed before (its failure is the cause) or does not end in time; the run
         then stays as it is, incomplete but loadable.
@@ -236,6 +237,7 @@ class RunWriter(Closing):
             dropped=self.dropped(),
             clock_bounds_ns=dict(self._clock_bounds),
             clients_cut_off=clients_cut_off,
+            labels_cut_off=list(labels_cut_off),
         )
         self._files.close()
 

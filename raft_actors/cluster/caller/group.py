@@ -252,7 +252,7 @@ def connect(
             consistency=consistency,
             label=label,
             faults=may_have_faults(name, running),
-            record=recorder_of(name, running, connect_timeout_s),
+            record=recorder_of(name, running, connect_timeout_s, label),
             likely_leader=running.get("likely_leader"),
         )
         if label is not None and group._faults:
@@ -571,7 +571,8 @@ def _chosen(consistency: Consistency | None, default: Consistency) -> Consistenc
 def _connected(name: str, options: dict[str, Any], records: bool) -> Group:
     """Unpickles a `Group`. The new handle records its operations if the original did."""
     group = Group.__new__(Group)  # not checked, because an earlier release accepted any options
-    unchecked(Group.__init__)(group, name, **options, record=find_recorder(name) if records else None)
+    recorder = find_recorder(name, label=options.get("label")) if records else None
+    unchecked(Group.__init__)(group, name, **options, record=recorder)
     group._passes_on_recording = records and connection() is None
     return group
 

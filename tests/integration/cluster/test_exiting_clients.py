@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import subprocess
+import sys
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -49,7 +51,7 @@ def work(group: str, label: str, folder: Path) -> None:
         store.put(f"{label}/{number}", number)
     store.submit_put(f"{label}/unawaited", 0)
     if "unhooked" in label:  # the recorder's first call must not meet the exit
-        recorder: Any = remote_recorder.find_recorder(group)
+        recorder: Any = remote_recorder.find_recorder(group, enrols=False)
         eventually(lambda: recorder._more_may_come and not recorder._sending.locked())
 
     @atexit.register
@@ -125,6 +127,55 @@ def test_a_worker_that_ends_runs_its_exit_handlers_and_delivers_its_rows_and_cou
     assert analysis.check_run(run)
 
 
+def test_a_task_that_dies_right_after_a_write_is_a_gap_with_its_label(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
+    @ray.remote(num_cpus=0, max_retries=0)
+    def crash() -> None:
+        remote_recorder.RemoteRecorder.record = lambda *_: None  # type: ignore[method-assign,assignment]
+        kv.connect(group_name, timeout_s=PATIENCE_S, label="crasher").put("key", 1)  # its row is surely lost
+        os._exit(1)
+
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False) as store:
+        ray.wait([crash.remote()], timeout=PATIENCE_S)
+        assert store.get("key") == 1
+    kv.shutdown(group_name)
+    run = analysis.load_run(*(tmp_path / "runs").iterdir())
+    verdict = analysis.check_run(run)
+    assert (verdict.judgement, list(verdict.failing_rows()["op"])) == (analysis.Judgement.UNKNOWN, ["get"])
+    assert ["1 client process ('crasher')" in gap for gap in run.gaps] == [True]
+
+
+@pytest.mark.slow_cluster
+def test_idle_workers_and_a_driver_that_exits_are_no_gap(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    """There are more workers than CPUs, so Ray reaps some of them."""
+    worker_count = int(ray.cluster_resources()["CPU"]) + 2
+
+    @ray.remote(num_cpus=0)
+    def write(number: int) -> int:
+        with kv.connect(group_name, timeout_s=PATIENCE_S) as store:
+            store.put(f"worker/{number}", number)
+            eventually(lambda: store.count("worker/") == worker_count, EXIT_S)  # so that each task has its own worker
+        return os.getpid()
+
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False) as store:
+        pids = ray.get([write.remote(number) for number in range(worker_count)])
+        address = ray.get_runtime_context().gcs_address
+        driver = (
+            f"import ray; from raft_actors import kv; ray.init({address!r}); kv.connect({group_name!r}).put('d', 1)"
+        )
+        subprocess.run([sys.executable, "-c", driver], check=True, timeout=2 * EXIT_S)
+        eventually(lambda: not all(map(psutil.pid_exists, pids)), EXIT_S)
+        assert store.get("d") == 1
+    kv.shutdown(group_name)
+    for pid in pids:  # other tests need workers that have never connected
+        with suppress(psutil.NoSuchProcess):
+            psutil.Process(pid).kill()
+    eventually(lambda: not any(map(psutil.pid_exists, pids)), EXIT_S)
+    run = analysis.load_run(*(tmp_path / "runs").iterdir())
+    assert (run.gaps, analysis.check_run(run).judgement) == ([], analysis.Judgement.OK)
+
+
 @pytest.mark.slow_cluster
 def test_a_client_that_closes_delivers_its_counts(group_name: str, data_dir: str, tmp_path: Path) -> None:
     with start(group_name, data_dir, tmp_path, has_faults=True):
@@ -147,7 +198,7 @@ def test_without_the_private_names_a_worker_delivers_its_rows_or_leaves_a_gap(
     kv.shutdown(group_name)
     run = analysis.load_run(*(tmp_path / "runs").iterdir())
     assert len(run.ops.query("op == 'put' and client == 'unhooked-near'")) == PUTS + 1
-    assert run.meta["clients_cut_off"] == 1
+    assert (run.meta["clients_cut_off"], run.meta["labels_cut_off"]) == (1, ["unhooked-far"])
 
 
 @pytest.mark.slow_cluster

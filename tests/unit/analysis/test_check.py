@@ -448,6 +448,17 @@ class TestIncompleteRuns:
             assert verdict.judgement is judgement
             assert bool(verdict.reasons) == (judgement is Judgement.UNKNOWN)
 
+    @pytest.mark.long
+    @pytest.mark.usefixtures("without_figures")
+    def test_the_calls_that_a_gap_may_explain_are_still_shown(self, tmp_path: Path) -> None:
+        path = recorded(tmp_path / "run", [*GOOD, LATE])
+        meta = json.loads((path / "meta.json").read_text())
+        (path / "meta.json").write_text(json.dumps(meta | {"clients_cut_off": 1, "labels_cut_off": ["ann"]}))
+        result = invoke(path)
+        assert (result.exit_code, "('ann')" in result.stdout, " late " in result.stdout) == (3, True, True)
+        CliRunner().invoke(command_line.main, ["report", str(path)])
+        assert ">late</td>" in (path / "report.html").read_text()
+
     def test_a_torn_line_gives_unknown(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", GOOD)
         with (path / "ops.jsonl").open("a") as spool:
@@ -482,7 +493,7 @@ class TestIncompleteRuns:
         path = recorded(tmp_path / "run", [*GOOD, op("put_many", 20, None), *reads], began="created")
         result = invoke(path)
         assert result.exit_code == 3
-        _, gap, explained, unchecked = result.stdout.splitlines()
+        _, gap, explained, unchecked = result.stdout.partition("\n\n")[0].splitlines()
         assert unchecked == "The check did not cover 1 operation: 1 put_many."
         assert "name no keys" in gap
         assert explained.startswith("that may be why 7 things look wrong, the first of them: key 'a'")

@@ -144,7 +144,7 @@ def test_a_fault_is_recorded_as_soon_as_it_begins_and_ends(
     written: list[Any] = []
     recorder = SimpleNamespace(now_ns=time.monotonic_ns, record=lambda _, row: written.append(row), flush=int)
     monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: object())
-    monkeypatch.setattr("raft_actors.faults.fault_rows.find_recorder", lambda group: recorder)
+    monkeypatch.setattr("raft_actors.faults.fault_rows.find_recorder", lambda group, enrols: recorder)
     monkeypatch.setattr("raft_actors.faults.fault_rows.WAIT_S", 20.0)
 
     async def play() -> None:

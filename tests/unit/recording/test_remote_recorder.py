@@ -215,6 +215,76 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     client.close()
 
 
+class TestEnrolment:
+    """A process that dies right after a write has announced nothing. Only its silence shows that a row may be lost."""
+
+    @pytest.fixture
+    def run(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> RunRecorder:
+        monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
+        monkeypatch.setattr(recorder, "peers_of", lambda _: {})
+        monkeypatch.setattr(ray, "nodes", list)
+        run = RunRecorder("g", "created", 1, str(tmp_path), {})
+        methods = ("join", "enrol", "sign_off", "append")
+        actor = SimpleNamespace(**{name: SimpleNamespace(remote=getattr(run, name)) for name in methods})
+        monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
+        monkeypatch.setattr(remote_recorder, "find_actor", lambda name: actor)
+        monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
+        monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)  # a test sends each round itself
+        monkeypatch.setattr(RemoteRecorder, "send_now", lambda client, _: client._send(is_last=False))
+        return run
+
+    @staticmethod
+    def connect(label: str, **options: Any) -> RemoteRecorder:
+        client = find_recorder("g", label=label, **options)
+        assert client is not None
+        return client
+
+    def test_a_silent_process_is_a_gap_with_its_newest_labels(self, run: RunRecorder) -> None:
+        (client,) = {self.connect(label) for label in "abcdefb"}
+        (gap,) = analysis.load_run(run.close()).gaps
+        assert "1 client process ('b', 'c', 'd', 'e', 'f') may have no rows" in gap
+        client.close()
+
+    @pytest.mark.parametrize("how", ["signs off", "closes", "never writes", "lives"])
+    def test_a_process_that_has_not_died_is_no_gap(
+        self, run: RunRecorder, monkeypatch: pytest.MonkeyPatch, how: str
+    ) -> None:
+        client = self.connect("ann", enrols=how != "never writes")
+        {"signs off": client.sign_off, "closes": client.close}.get(how, client.flush)()
+        monkeypatch.setattr(remote_recorder, "HEARTBEAT_S", 0.0)
+        if how == "lives":
+            monkeypatch.setattr(run, "_try_to_collect", lambda: client.send_now(1))
+        assert analysis.load_run(run.close()).gaps == []
+        client.close()
+
+    @pytest.mark.parametrize("how", ["resumes", "writes", "connects", "its rows are lost"])
+    def test_a_sign_off_does_not_cover_what_follows_it(
+        self, run: RunRecorder, monkeypatch: pytest.MonkeyPatch, how: str
+    ) -> None:
+        client = self.connect("ann")
+        if how == "its rows are lost":
+            client.record("events", EVENT)
+            monkeypatch.setattr(client._actor.append, "remote", unanswered)
+        client.close() if how == "resumes" else client.sign_off()
+        if how == "resumes":
+            client.resume()
+        elif how == "writes":
+            client.record("events", EVENT)
+            client.flush()
+        elif how == "connects":
+            self.connect("ann")
+        assert analysis.load_run(run.close()).meta["labels_cut_off"] == ["ann"]
+        client.close()
+
+    @pytest.mark.parametrize("answer", [True, False, None, GetTimeoutError()])
+    def test_only_a_worker_that_ray_has_reaped_as_idle_is_excused(
+        self, run: RunRecorder, monkeypatch: pytest.MonkeyPatch, answer: object
+    ) -> None:
+        monkeypatch.setattr(recorder, "was_reaped_as_idle", Mock(side_effect=[answer] * 2))
+        run.enrol("sender", ["ann"], "worker")
+        assert bool(analysis.load_run(run.close()).gaps) == (answer is not True)
+
+
 @pytest.mark.parametrize(
     ("case", "row_count", "gap"),
     [("its run", 2, None), ("a failed call", 1, "dropped"), ("a newer run", 0, "had connected in an earlier run")],

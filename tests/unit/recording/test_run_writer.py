@@ -80,6 +80,7 @@ class TestARunIsWritten:
             "first_malformed": None,
             "clock_bounds_ns": {},
             "clients_cut_off": 0,
+            "labels_cut_off": [],
         }
         assert closing["t_end"] >= 0
 

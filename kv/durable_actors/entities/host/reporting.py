@@ -88,7 +88,7 @@ class HostReporter:
     async def send_last_rows(self) -> None:
         """Tells the recorder that no more rows will come. Otherwise the kill that follows would be a gap in the run."""
         if self._remote is not None:
-            await asyncio.to_thread(self._remote.flush)
+            await asyncio.to_thread(self._remote.sign_off)
 
     def record_service(self, kind: str) -> None:
         """Records that the host begins or ends to serve. host.py passes the `kind` `HOST_START` when it finds itself in
