@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
-from collections.abc import Collection, Container, Generator, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Generator, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
@@ -60,6 +60,7 @@ from raft_actors.analysis.checker.history import (
 )
 from raft_actors.analysis.checker.lookahead import Bodies, Goal, Lookahead, bodies_read
 from raft_actors.analysis.checker.model import BEGINNING, MISSING, RESUMED, KeyModel, State
+from raft_actors.analysis.checker.sizes import has_impossible_size
 from raft_actors.analysis.terminal import printable
 from raft_actors.recording.fingerprints import ValueHash
 
@@ -168,7 +169,10 @@ def judge_key(
     budget = _Budget(end_s, steps_max, states_max)
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
-    hints = _Hints(bodies_read(relevant) if any(call.op is Op.APPEND for call in relevant) else {}, acknowledged)
+    bodies = bodies_read(relevant) if any(call.op is Op.APPEND for call in relevant) else {}
+    # In a prefix, a write that returns later is open. Its own number must then be free for it.
+    own = {call.result.version for call in relevant if isinstance(call.result, Written)}
+    hints = _Hints(bodies, lambda number: number in acknowledged and number not in own)
     answer = _search_within_memory(relevant, beginning, hints, budget)
     judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
     steps = budget.steps
@@ -250,7 +254,8 @@ class _Hints(NamedTuple):
     """What speeds up a search, and cannot change its answer."""
 
     bodies: Bodies
-    acknowledged: Container[int]
+    is_taken: Callable[[int], bool]
+    """Whether a write of another key was told this number."""
 
 
 class _Budget:
@@ -334,6 +339,9 @@ def _search(calls: Sequence[Call], beginning: State, hints: _Hints, budget: _Bud
     The passes take turns, and share the memory. If they need too much, the first is given up, and the exact one last.
     """
     history = _History(calls, beginning, hints)
+    has_open_appends = any(call.op is Op.APPEND for call in history.open_calls)
+    if has_open_appends and has_impossible_size(calls, begins_empty=beginning == BEGINNING):
+        return False
     kinds = (_guess_timely, _guess_late, _refine, _exact) if history.open_calls else (_exact,)
     state_counts = {kind(history): 0 for kind in kinds}
     turns, turn_steps = cycle([*state_counts]), max(CLOCK_EVERY, TURN_STEPS_PER_CALL * len(calls))
@@ -595,7 +603,7 @@ class _Walk:
         goal, horizon = self._history.ahead.goal(node.read_count, node.write_count), self._horizon()
         free = node.state[2] + 1
         # An order need only fit this key's calls. But the other keys' numbers make a guess more likely to be right.
-        while self._is_guess and free <= goal.version_max < inf and free in self._history.hints.acknowledged:
+        while self._is_guess and free <= goal.version_max < inf and self._history.hints.is_taken(free):
             free += 1
         if free > goal.version_max:
             return

@@ -161,8 +161,8 @@ def _limits(verdict: RunVerdict) -> Iterator[str]:
         )
     if count := verdict.unknown_appends_by_size:
         yield (
-            f"A lost or doubled append can pass, because {counted(count, 'append')} of unknown outcome may make up for "
-            "its size. A run with record_values=True has no such limit."
+            f"A lost or surplus write can pass, because {counted(count, 'append')} of unknown outcome may "
+            "make up for its size. A run with record_values=True has no such limit."
         )
     if bound_ms := verdict.clock_bound_ns / 1e6:
         yield (

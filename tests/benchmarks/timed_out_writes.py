@@ -42,6 +42,8 @@ LOST, DOUBLED, REORDERED, NOT_DONE = (
     "reordered appends",
     "a read of a rejected put",
 )
+SHRUNK, GROWN = "many lost appends", "many doubled appends"
+"""Appends that timed out cannot make up for so many bytes, so a run with hashes shows these faults too."""
 CHECK_PER_SIMULATION_MAX: Final = 2
 PLANTED_PER_SIMULATION_MAX: Final = 4 * CHECK_PER_SIMULATION_MAX
 CHECK_MB_MAX: Final = 150
@@ -57,15 +59,20 @@ class Workload(NamedTuple):
     key_count: int
     operations: int
     faults: tuple[str, ...] = ()
+    is_hasty: bool = False
+    """Whether most timeouts are short, and only writes are lost. The clients then keep finding the leader, so fewer
+    writes are `not_done`, and more have an unknown outcome."""
 
 
 MIXED: Final = ("append",) * 8 + ("put", "delete")
 LONE: Final = "one client, twelve appends time out"
 WORKLOADS: Final = {
-    "appends": Workload(("append",), 1, 1_500, (LOST, DOUBLED, REORDERED)),
+    "appends": Workload(("append",), 1, 1_500, (LOST, DOUBLED, REORDERED, SHRUNK, GROWN)),
+    "appends, hasty": Workload(("append",), 1, 1_500, (LOST, DOUBLED, REORDERED, SHRUNK, GROWN), is_hasty=True),
     "puts and deletes": Workload(("put", "put", "delete"), 1, 1_500, (NOT_DONE,)),
     "put_many": Workload(("put_many",), 3, 1_500),
     "mixed": Workload(MIXED, 2, 1_000, (LOST, DOUBLED, REORDERED, NOT_DONE)),
+    "mixed, hasty": Workload(MIXED, 2, 1_000, (LOST, DOUBLED, REORDERED, NOT_DONE), is_hasty=True),
     "mixed, long": Workload(MIXED, 2, 5_000),
 }
 GUARDS: Final = {"healthy": 300_000, "keys that expire": 18_000}
@@ -120,8 +127,9 @@ def simulate_faults(workload: Workload, seed: int, read_share: float = READ_SHAR
                 "delete": (key,),
                 "put_many": ({each: random.randrange(3) for each in random.sample(keys, min(2, len(keys)))},),
             }.get(op, (key, value))
+            timeout_s = random.choice((0.02, 0.03, 0.05, 0.3)) if workload.is_hasty else random.uniform(0.02, 0.3)
             with suppress(kv.OperationError):
-                await getattr(store, op)(*arguments, timeout_s=random.uniform(0.02, 0.3))
+                await getattr(store, op)(*arguments, timeout_s=timeout_s)
             await asyncio.sleep(random.uniform(0, 0.05))
 
     async def kill() -> None:
@@ -133,9 +141,10 @@ def simulate_faults(workload: Workload, seed: int, read_share: float = READ_SHAR
     with _raw_rows() as rows, raft_actors.simulate(seed=seed) as sim:
         labels = [f"client-{number}" for number in range(CLIENTS)]
         stores = [sim.connect(label) for label in labels]
+        where: dict[str, Any] = {"method": "submit"} if workload.is_hasty else {}
         for label in labels:
-            sim.faults.drop(request=1 / 3, src=label)
-            sim.faults.drop(reply=1 / 3, dst=label)
+            sim.faults.drop(request=1 / 3, src=label, **where)
+            sim.faults.drop(reply=1 / 3, dst=label, **where)
         killer = sim.spawn(kill())
         sim.gather(*(call(store.aio) for store in stores))
         killer.cancel()
@@ -154,6 +163,12 @@ def planted(rows: list[Row], fault: str) -> list[Row]:
     if fault == NOT_DONE:
         puts = [writes[first] for first, *_ in pieces if first in writes and writes[first]["op"] == "put"]
         puts[len(puts) * 3 // 4].update(status="not_done", version=None, error="NoQuorum")
+        return rows
+    if fault in (SHRUNK, GROWN):
+        late = sorted(reads, key=lambda read: len(read.body))[len(reads) * 3 // 4 :]
+        half = late[0].body[: len(late[0].body) // 2]
+        for read in late:
+            read.body = read.body.removeprefix(half) if fault == SHRUNK else half + read.body
         return rows
     pairs = {(a, b): None for each in pieces for a, b in pairwise(each[1:]) if a in writes and b in writes}
     one, other = [*pairs][len(pairs) * 3 // 4]
@@ -246,7 +261,8 @@ def run_timeouts(
                 here = (found := checks(planted(rows, fault), form))[ours]
                 limit_s = PLANTED_PER_SIMULATION_MAX * simulation_s
                 is_found = here.judgement == "illegal" and here.has_smallest_prefix and here.cpu_s <= limit_s
-                is_hidden = form == "hashes" and "append" in workload.writes and here.judgement == "ok"  # sizes fit
+                may_hide = form == "hashes" and "append" in workload.writes and fault not in (SHRUNK, GROWN)
+                is_hidden = may_hide and here.judgement == "ok"  # an OK is an order in which all sizes fit
                 yield row(f"  with {fault}", found, f"ILLEGAL, {limit_s:.1f} s", None if is_hidden else is_found)
 
     for name, count in GUARDS.items():

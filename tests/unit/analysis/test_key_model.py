@@ -100,9 +100,10 @@ def judgements_with_open_writes(seed: int) -> Iterator[tuple[str, bool, Judgemen
     calls = plain if form == "plain" else as_recorded(plain, rng, reveals_values=form == "values")
     is_legal = is_linearizable(plain, by_size=form == "hashes")
     yield "all", is_legal, judgement(calls)
-    known = search._History(
-        _relevant(calls), BEGINNING, search._Hints(search.bodies_read(calls), rng.sample(range(1, 12), 2))
-    )
+    if search.has_impossible_size(_relevant(calls), begins_empty=True):
+        yield "sizes", is_legal, Judgement.ILLEGAL
+    hints = search._Hints(search.bodies_read(calls), rng.sample(range(1, 12), 2).__contains__)
+    known = search._History(_relevant(calls), BEGINNING, hints)
     guesses = (search._guess_timely, search._guess_late) if known.open_calls else ()
     for each in (*guesses, search._refine, search._exact):
         *_, found = each(known)
@@ -121,6 +122,7 @@ PASS_FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
     "all open writes have one effect": ("search.class_of", lambda value: None),
     "no bytes are visible": ("lookahead.Goal.has_at", lambda goal, offset, piece: False),
     "a put keeps the value before it": ("lookahead._overwrites", lambda write: not isinstance(write.value, str)),
+    "a write of unknown outcome has no bytes": ("sizes.bisect_right", lambda invocations, returned: 0),
     "bytes need no confirmation": (
         "search.bodies_read",
         lambda calls: {c.result.value: c.result.new_bytes for c in calls if isinstance(c.result, Found)},
@@ -138,6 +140,7 @@ class TestOpenWrites:
                 assert not is_wrong(*answer), seed
                 told[answer] += 1
         assert min(told["all", True, Judgement.OK], told["all", False, Judgement.ILLEGAL]) > OPEN_COUNT // 5
+        assert told["sizes", False, Judgement.ILLEGAL] > OPEN_COUNT // 50
         assert told["_guess_timely", True, Judgement.UNKNOWN] > OPEN_COUNT // 50, "late writes need another pass"
 
     @pytest.mark.long
