@@ -170,15 +170,16 @@ def judge_key(
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
     bodies = bodies_read(relevant) if any(call.op is Op.APPEND for call in relevant) else {}
-    # In a prefix, a write that returns later is open. Its own number must then be free for it.
-    own = {call.result.version for call in relevant if isinstance(call.result, Written)}
-    hints = _Hints(bodies, lambda number: number in acknowledged and number not in own)
+    hints = _Hints(bodies, acknowledged.__contains__)
     answer = _search_within_memory(relevant, beginning, hints, budget)
     judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
     steps = budget.steps
     failing: tuple[Call, ...] = ()
     is_smallest = True
     if judgement is Judgement.ILLEGAL:
+        # In a prefix, a write that returns later is open. Its own number must then be free for it.
+        own = {call.result.version for call in relevant if isinstance(call.result, Written)}
+        hints = _Hints(bodies, lambda number: number in acknowledged and number not in own)
         failing, is_smallest = _smallest_failing(relevant, beginning, hints, _Budget(end_s, steps_max, states_max))
     return Verdict(
         key=calls[0].key,
@@ -255,7 +256,7 @@ class _Hints(NamedTuple):
 
     bodies: Bodies
     is_taken: Callable[[int], bool]
-    """Whether a write of another key was told this number."""
+    """Whether an answered write has this number, so that no open write can have it."""
 
 
 class _Budget:

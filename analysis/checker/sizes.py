@@ -32,7 +32,7 @@ def has_impossible_size(calls: Sequence[Call], *, begins_empty: bool) -> bool:
     invocations = [call.invoked for call in appends]
     # The first n open appends have `totals[n]` bytes together, and sizes from `smallest[n]` to `largest[n]`.
     sizes = [_written_size(call) for call in appends]
-    totals, largest = list(accumulate(sizes, initial=0)), list(accumulate(sizes, max, initial=0))
+    totals, largest = list(accumulate(sizes, initial=0.0)), list(accumulate(sizes, max, initial=0.0))
     smallest = list(accumulate(sizes, min, initial=inf))
     # A put or delete without a version may come anywhere. It can shrink the value, or explain as many bytes as it has.
     overwrites = [_written_size(call) for call in others if call.op is not Op.APPEND or call.value is UNSEEN]
