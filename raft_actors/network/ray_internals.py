@@ -494,6 +494,7 @@ def _after_actor(hook: Callable[[], None]) -> None:
 
     The `__del__` methods of the instance and of its attributes may still call the store, so `hook` runs after them.
     But an instance with other holders, as in a reference cycle, outlives the connection, so `hook` cannot wait for it.
+    Nor can it wait for attributes with other holders, such as those of a durable actor.
     """
 
     def run_after(attributes: dict[str, Any]) -> None:
@@ -503,12 +504,15 @@ def _after_actor(hook: Callable[[], None]) -> None:
     class Actors(dict[Any, Any]):
         def pop(self, *arguments: Any) -> Any:
             instance = super().pop(*arguments)
-            unshared = object()
-            holder_count = sys.getrefcount(instance) - sys.getrefcount(unshared)  # noqa: TID251 - it is calibrated
-            if holder_count <= 1 and type(instance).__weakrefoffset__:  # only Ray's variable holds the instance
-                weakref.finalize(instance, run_after, vars(instance))
-            else:
+            count, unshared = sys.getrefcount, object()  # noqa: TID251 - it is calibrated
+            if count(instance) - count(unshared) > 1 or not type(instance).__weakrefoffset__:  # Ray's variable is one
                 hook()
+                return instance
+            attributes = vars(instance)
+            if count(attributes) - count(unshared) > 1:  # the instance is one
+                weakref.finalize(instance, hook)
+            else:
+                weakref.finalize(instance, run_after, attributes)
             return instance
 
     worker = load_place("ray._private.worker").global_worker

@@ -78,12 +78,23 @@ class AsyncActor:
         ray.actor.exit_actor()
 
 
+@ray.remote(num_cpus=0)
+class SharingActor:
+    """Its attributes outlive it, like those of a durable actor."""
+
+    def run(self, call: Callable[[], None]) -> None:
+        atexit.register(len, vars(self))
+        call()
+
+
 def run_in_worker(ending: str, call: Callable[[], None]) -> Any:
     """Returns the reference of a call, after which Ray ends the worker."""
     if ending == "task":
         return ray.remote(num_cpus=0, max_calls=1)(lambda: call()).remote()  # noqa: PLW0108 - Ray takes no partial
     if ending == "async":
         return AsyncActor.remote().run.remote(call)  # type: ignore[attr-defined]
+    if ending == "shared":
+        return SharingActor.remote().run.remote(call)  # type: ignore[attr-defined]
     return Actor.remote().run.remote(call, exits=ending == "exit_actor")  # type: ignore[attr-defined]
 
 
@@ -102,7 +113,7 @@ def submits(injector: faults.Faults, label: str) -> int:
     [
         pytest.param(["task-near", "task-far", "exit_actor-near"], id="common"),
         pytest.param(
-            ["exit_actor-far", "async-near", "async-far", "dropped-near", "dropped-far"],
+            ["exit_actor-far", "async-near", "async-far", "dropped-near", "dropped-far", "shared-far"],
             id="rare",
             marks=pytest.mark.slow_cluster,
         ),
