@@ -59,6 +59,7 @@ nav:
       - performance.md
       - Faults and latencies:
           - guide/simulation.md
+          - guide/finding-bugs.md
           - guide/fault-experiments.md
           - guide/fault-injection.md
           - guide/analysing-a-run.md

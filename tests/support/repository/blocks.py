@@ -22,6 +22,7 @@ RUN_ELSEWHERE = (
     "agents.md",
     "fault-experiments.md",
     "simulation.md",
+    "finding-bugs.md",
     SERVE_PAGE.name,
 )
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,

@@ -1,4 +1,4 @@
-"""The simulations of the README, the tour and docs/guide/simulation.md print what they say, and find their bugs."""
+"""The simulations of the README, the tour and the guide print what they say, and find their bugs."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 import raft_actors
 from raft_actors.simulation.explore import shrinking
 from raft_actors.simulation.explore.report import _in_words
-from tests.support.repository.blocks import DOCS, README, TOUR, each_block
+from tests.support.repository.blocks import DOCS, README, TOUR, blocks, each_block
 
 pytestmark = pytest.mark.long
 
-PAGE = DOCS / "guide" / "simulation.md"
-FIRST, LOAD, TASK, SETTINGS, *BUGS, DELAYS = each_block(PAGE, "python")
-WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = BUGS
-*EARLIER_OUTPUTS, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE, LAST_OUTPUT = each_block(PAGE, "text")
+SIMULATION = DOCS / "guide" / "simulation.md"
+FINDING_BUGS = DOCS / "guide" / "finding-bugs.md"
+WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = each_block(FINDING_BUGS, "python")
+LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE = each_block(FINDING_BUGS, "text")
 
 
 def module_of(code: str) -> dict[str, Any]:
@@ -45,9 +45,9 @@ def test_the_programs_print_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    exec(FIRST + LOAD + TASK + SETTINGS + DELAYS, {})
+    exec(blocks(SIMULATION, "python"), {})
     printed = [line.rstrip() for line in capsys.readouterr().out.splitlines()]
-    assert printed == "".join([*EARLIER_OUTPUTS, LAST_OUTPUT]).splitlines()
+    assert printed == blocks(SIMULATION, "text").splitlines()
 
 
 @pytest.mark.parametrize(
