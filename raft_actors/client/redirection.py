@@ -29,6 +29,9 @@ class _ThisThread(threading.local):
     rejects_real_clients = False
     """True in a task, and in a scenario of `explore`. Other threads keep the clients that they have, for example to
     renew a real lease."""
+    note_misuse: Callable[[Exception], object] | None = None
+    """Set in the same threads, and in those that they start. Such a thread reaches no real Ray, and reports its
+    rejected Ray calls here (simulation/ray_calls/gate.py)."""
 
 
 this_thread: Final = _ThisThread()
@@ -60,13 +63,13 @@ def _reject(call: str, advice: str) -> NoReturn:
 
 
 @contextmanager
-def without_real_stores(on_rejection: Callable[[ConfigError], object]) -> Iterator[None]:
-    """`on_rejection` gets each error of `reject_real_store`, because the caller may swallow it."""
-    before = this_thread.rejects_real_clients
+def without_real_stores(on_rejection: Callable[[Exception], object]) -> Iterator[None]:
+    """`on_rejection` gets each error of `reject_real_store` and of a Ray call, because the caller may swallow it."""
+    before = this_thread.rejects_real_clients, this_thread.note_misuse
     _listeners.append(on_rejection)
     try:
-        this_thread.rejects_real_clients = True
+        this_thread.rejects_real_clients, this_thread.note_misuse = True, on_rejection
         yield
     finally:
-        this_thread.rejects_real_clients = before
+        this_thread.rejects_real_clients, this_thread.note_misuse = before
         _listeners.remove(on_rejection)

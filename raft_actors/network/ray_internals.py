@@ -4,7 +4,7 @@ For example, only a private function lists the nodes that Ray is draining. If Ra
 starts, `drain_deadlines_ms` logs one warning and reports no drains, and `raft-kv doctor` says that members stay on
 draining nodes.
 
-Durable actors list their own abilities in the same way.
+Durable actors and the simulation list their own abilities in the same way.
 
 Each `Ability` below lists the names that it needs, and is followed by the functions that use them. Names are looked up
 on first use, so a missing name never breaks an import. A function then either continues after a warning
@@ -80,6 +80,10 @@ class Ability:
     def find(self) -> Sequence[Any] | None:
         """Returns the objects with these names, in order. If one is missing, warns once and returns None."""
         return _find(self)
+
+    def available(self) -> dict[str, Any]:
+        """Returns the objects that this Ray has, by their names, even if others are missing."""
+        return {name: found for name in self.names if (found := _look_up(name)) is not MISSING}
 
     def require(self) -> Sequence[Any]:
         """Like `find`, but raises `UnsupportedEnvironment` if a name is missing."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from types import FrameType
 from typing import Final, NamedTuple
 
-_NOT_THE_USERS: Final = frozenset({"raft_actors", *sys.stdlib_module_names})
+_NOT_THE_USERS: Final = frozenset({"raft_actors", "ray", *sys.stdlib_module_names})
 
 
 class Place(NamedTuple):
@@ -22,7 +22,7 @@ class Place(NamedTuple):
 
 
 def deepest_place(frames: Iterable[tuple[FrameType, int]]) -> Place | None:
-    """Returns the first line that is neither ours nor Python's. `frames` begins with the deepest call.
+    """Returns the first line that is not ours, Ray's or Python's. `frames` begins with the deepest call.
 
     A line of an installed package is the answer only if there is no other, since the user's code may be installed too.
     """

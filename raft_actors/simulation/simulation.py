@@ -42,6 +42,7 @@ from raft_actors.simulation.elections import WHOLE_MS, check_timeout_range, with
 from raft_actors.simulation.event_loop import SimulatedLoop
 from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
+from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.recording import SimulationRecorder
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.tasks.task import SimulatedTask, plain_function
@@ -370,6 +371,7 @@ class Simulation(Generic[C]):
         self._time.require_usable()
         label = f"task-{len(self._tasks) + 1}" if label is None else plain(label)
         self._check_task_label(label)
+        gate.install()
         task = self._tasks[label] = SimulatedTask(
             self._time, label, plain_function(function), arguments, self._connect_in_task
         )

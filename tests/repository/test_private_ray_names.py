@@ -1,4 +1,4 @@
-"""Only two files use Ray's private names, and they do not import them at their top."""
+"""Only three files use Ray's private names, and they do not import them at their top."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ import pytest
 
 from tests.support.repository.sources import Source, Sources, parse
 
-HOMES = ("raft_actors/network/ray_internals.py", "kv/durable_actors/process/actor_internals.py")
+HOMES = (
+    "raft_actors/network/ray_internals.py",
+    "kv/durable_actors/process/actor_internals.py",
+    "raft_actors/simulation/ray_calls/internals.py",
+)
 PRIVATE_PATH = re.compile(r"ray(\.\w+)*\._(?!_)|ray\.(core|experimental|util\.client)\b")
 PRIVATE_WORD = re.compile(
     r"__ray(?!_shutdown__)|_ray_|_actor_id$|_map_actor|global_worker|initialize_callable|node:__|SERVE_|RAY_JOB_CONFIG"
@@ -41,7 +45,7 @@ def test_no_other_file_uses_a_private_name(ours: Sources) -> None:
 
 
 def test_ray_internals_imports_no_private_name(ours: Sources) -> None:
-    assert [private_paths(file) for file in ours.files if file.path in HOMES] == [set(), set()]
+    assert [private_paths(file) for file in ours.files if file.path in HOMES] == [set()] * len(HOMES)
 
 
 @pytest.mark.parametrize(

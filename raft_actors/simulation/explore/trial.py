@@ -14,6 +14,7 @@ from raft_actors.errors import ConfigError, PeerFailed
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
+from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.simulation import Simulation, simulate
 
 Scenario: TypeAlias = Callable[[Simulation[Any]], object]
@@ -71,6 +72,7 @@ class Trial:
         if self.faults:
             sim.faults._play_random(self.faults)
         error, ended_s = None, 0.0
+        gate.install()
         try:
             with without_real_stores(sim._time.note_misuse), sim:
                 try:

@@ -249,6 +249,7 @@ class TaskProcess:
         """The process outlives its function, like a worker of Ray. So it still renews a lease that was left open."""
         this_thread.task = self
         this_thread.rejects_real_clients = True
+        this_thread.note_misuse = self._time.note_misuse
         self._time.task_threads[threading.get_ident()] = self
         self._await_turn()
         while not self._is_ending:

@@ -19,7 +19,7 @@ import ray
 from ray._private import services
 from ray._raylet import DASHBOARD_AGENT_LISTEN_PORT_NAME, wait_for_persisted_port
 
-from raft_actors import kv
+from raft_actors import kv, simulate
 from raft_actors.cluster import memory, nodes, packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals as internals
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.names import keeper_name, peer_name
+from raft_actors.simulation.ray_calls import internals as simulation_internals
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, shutting_down
 
@@ -92,6 +93,11 @@ def connect_command_line(address: str) -> None:
     init.assert_called_once()
 
 
+def call_ray_in_a_task() -> None:
+    with simulate(members=1) as sim:
+        sim.gather(sim.task(ray.put, 1))
+
+
 USES: dict[internals.Ability, Callable[[], object]] = {
     internals.DRAINS: nodes.live_nodes,
     internals.LOG_FILES: internals.stderr_path,
@@ -132,9 +138,11 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
     internals.TOKEN_SETUP: ray_connection.create_token_quietly,
     internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
+    simulation_internals.SIMULATED_CALLS: call_ray_in_a_task,
 }
 """For each ability, a call that needs the ability."""
 RAISING = (
+    simulation_internals.SIMULATED_CALLS,
     actor_internals.CRASH_TESTS,
     internals.UPLOADS,
     actor_internals.HANDLES,

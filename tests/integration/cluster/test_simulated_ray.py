@@ -1,0 +1,79 @@
+"""A simulation beside a connected Ray leaves that Ray alone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import operator
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import ConfigError, UnsupportedEnvironment, explore, simulate
+from tests.support.cluster.world import PATIENCE_S, eventually
+from tests.support.simulation.planted_bugs import Sim
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster")]
+
+
+class Witness:
+    def __init__(self) -> None:
+        self.calls = 0
+
+    def call(self) -> int:
+        self.calls += 1
+        return self.calls
+
+
+def new_witness(name: str) -> Any:
+    witness = ray.remote(Witness).options(name=name, num_cpus=0).remote()
+    ray.get(witness.call.remote(), timeout=PATIENCE_S)
+    return witness
+
+
+def test_no_call_reaches_the_connected_ray() -> None:
+    witness, ref, context = new_witness("witness"), ray.put(1), ray.get_runtime_context()
+
+    async def await_ref() -> None:
+        await ref
+
+    calls = [
+        witness.call.remote,
+        lambda: ray.kill(witness),
+        lambda: ray.get(ref),
+        lambda: ray.wait([ref]),
+        lambda: asyncio.run(await_ref()),
+        ref.future,
+        lambda: ray.remote(lambda actor: actor.call.remote()).remote(witness),
+        context.get_job_id,
+        ray.nodes,
+    ]
+    for call in calls:
+
+        def scenario(sim: Sim, call: Any = call) -> None:
+            sim.connect().put("a", 1)
+            with contextlib.suppress(UnsupportedEnvironment):
+                sim.gather(sim.task(operator.call, call))
+
+        with pytest.raises(ConfigError, match="is not simulated"):
+            explore(scenario, members=1, runs=1)
+
+    def by_name() -> None:
+        with contextlib.suppress(UnsupportedEnvironment, ValueError):
+            ray.get_actor("witness").call.remote()
+        with contextlib.suppress(UnsupportedEnvironment):
+            ray.shutdown()
+
+    with simulate(members=1) as sim:
+        sim.gather(sim.task(by_name))
+        assert ray.get(witness.call.remote(), timeout=PATIENCE_S) == 2, "outside the tasks, Ray is real"
+
+
+def test_a_real_handle_may_be_freed_in_a_task() -> None:
+    held = [new_witness("freed"), ray.put(1)]
+
+    with simulate(members=1) as sim:
+        sim.gather(sim.task(held.clear))
+    assert sim._time.misuse is None
+    eventually(lambda: "freed" not in ray.util.list_named_actors())
