@@ -74,6 +74,7 @@ class SimulationRecorder(Observer):
         self.clients: dict[str, None] = {}
         """The labels of the clients, in their order. The first write of a start is no client's, and has no row."""
         self.on_client_call: Callable[[str, str, bytes], object] = lambda label, method, data: None
+        self.on_operation_end: Callable[[Row], object] = lambda row: None
         self._last_ns = -1
         self._end_ns: int | None = None
         self._failure: RunError | None = None
@@ -103,6 +104,8 @@ class SimulationRecorder(Observer):
     def record(self, frame: str, row: Row) -> None:
         if self._end_ns is not None:  # the members may still be comparing their states
             return
+        if frame == "ops":
+            self.on_operation_end(row)
         self._buffer.offer(frame, self._fingerprinter.apply(frame, row))
         if self._buffer.row_count >= self._batch_rows_max:
             self._write()

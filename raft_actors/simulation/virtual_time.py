@@ -53,6 +53,8 @@ class VirtualTime:
         """The tasks' processes, by the ids of their threads."""
         self.describe_tasks: Callable[[], list[str]] = list
         """Returns a sentence for each task that has not ended."""
+        self.on_process_start: Callable[[str], object] = lambda label: None
+        """Gets a task's label whenever the task gets a new process."""
         self.misuse: Exception | None = None
         """The first error for a call that came from the wrong thread or process, which may have swallowed it."""
         self._depth = 0
@@ -134,7 +136,7 @@ class VirtualTime:
             reached = TimeLimitReached(
                 f"the simulation has reached its limit of {self._limit_s:g} s of virtual time during a wait: the "
                 "traceback shows the wait, which may never end, as for a lock that is never released; if the "
-                "experiment needs more time, pass a larger time_limit_s to raft_actors.simulate"
+                "experiment needs more time, pass a larger time_limit_s"
             )
             places = self.loop.waiting_places()[:NAMED_WAITS_MAX]
             coroutines = [f"{place.function} waits at {place.file}:{place.line}" for place in places]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
 from raft_actors.errors import ConfigError
 from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
+from raft_actors.recording.schema import Row
 from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
 
@@ -25,7 +27,11 @@ class Outline:
     writes: list[Write] = field(default_factory=list)
     has_calls: bool = False
     has_begun_task: bool = False
+    has_task_calls: bool = False
+    has_task_writes: bool = False
+    """The only field that also counts what happens after `heal`."""
     has_stale_reads: bool = False
+    stall_points: list[StallPoint] = field(default_factory=list)
 
 
 class _Watcher:
@@ -38,13 +44,33 @@ class _Watcher:
         self._is_done = False
         sim._injector.on_heal = self.finish
         sim._recorder.on_client_call = self._note_call
+        sim._recorder.on_operation_end = self._note_operation
+        sim._time.on_process_start = self._note_start
+
+    @property
+    def _elapsed_us(self) -> int:
+        return self._sim._time.now_us - self._began_us
+
+    def _note_start(self, task: str) -> None:
+        if not self._is_done:  # a pause at the very microsecond would not yet find the task
+            self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, task))
+
+    def _note_operation(self, row: Row) -> None:
+        """A task that is paused while an answer is on its way stalls between that call and its next line."""
+        if not self._is_done and row["client"] in self._sim._tasks:
+            took_us = self._sim._time.now_us - cast("int", row["t_invoke"]) // 1000
+            at_us = self._elapsed_us - min(took_us // 2, STALL_LEAD_US)
+            self._outline.stall_points.append(StallPoint(at_us, str(row["client"])))
 
     def _note_call(self, client: str, method: str, data: bytes) -> None:
+        is_task = self._sim._time.calling_task is not None
+        self._outline.has_task_writes |= is_task and method == "submit"
         if self._is_done:
             return
+        self._outline.has_task_calls |= is_task
         self._outline.has_calls = True
         if method == "submit":
-            self._outline.writes.append(Write(self._sim._time.now_us - self._began_us, client))
+            self._outline.writes.append(Write(self._elapsed_us, client))
         elif method == "query" and decode_query(data).consistency == "stale":
             self._outline.has_stale_reads = True
 
@@ -92,5 +118,11 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
         raise ConfigError(
             "no task has begun before the scenario ends or calls heal(), so no fault could hit one: wait for the tasks "
             "with sim.gather or sim.sleep first, and start a task that only checks the result after heal()"
+        )
+    if result.error is None and outline.has_task_writes and not outline.has_task_calls:
+        raise ConfigError(
+            "tasks write to the store, but no task calls it before heal(), so no fault could hit their calls: start "
+            "the tasks and wait for them with sim.gather or sim.sleep first, and call sim.faults.heal() only before "
+            "the final checks; if a final check has to write, make it with sim.connect"
         )
     return result._replace(trial=calm), outline

@@ -29,6 +29,10 @@ LEASES_MAY_END: Final = (
     "A pause or a cut can outlast a lease, even with timeout_s=None. Catch raft_actors.OperationError around the "
     "block that holds the lease, and do the work again."
 )
+MAY_NEED_MORE_TIME: Final = (
+    "If the scenario is only long, pass a larger time_limit_s to explore. It then limits every run, so leave time for "
+    "the faults too, as in time_limit_s=3600."
+)
 ONLY_SIMULATED: Final = "This can happen on Ray, but there faults.play cannot kill or pause a task."
 MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
@@ -98,7 +102,7 @@ def _advice(result: TrialResult) -> list[str]:
     if isinstance(error, OperationError) and result.trial.faults:
         return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
-        return ["\n".join(notes[:WAITS_SHOWN_MAX])] if (notes := getattr(error, "__notes__", None)) else []
+        return ["\n".join([*getattr(error, "__notes__", [])[:WAITS_SHOWN_MAX], MAY_NEED_MORE_TIME])]
     return []
 
 

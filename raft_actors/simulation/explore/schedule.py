@@ -1,10 +1,12 @@
-"""Decides the faults of each run. Two kinds of runs take turns:
+"""Decides the faults of each run. Three kinds of runs take turns:
 
 *Random runs* have a seed of their own, and a list from `draw_list`.
 
 *Aimed runs* repeat the first run, with one fault at one of its writes. A run is the same as the first until its fault
 begins, so a plain time hits a window of microseconds, which chance would miss. Some are replaced by a run with long
 faults at any time, which also finds the bugs that need several of them, or another order of events.
+
+*Runs with stalls* also repeat the first run, and pause a few tasks briefly (stalls.py).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.faults.random_lists import draw_aimed, draw_list, draw_long_list
 from raft_actors.kv.config import Config
 from raft_actors.simulation.explore.outline import Outline
+from raft_actors.simulation.explore.stalls import draw_stalls
 from raft_actors.simulation.explore.trial import Trial
 
 RUNS_MAX: Final = 99_999
@@ -30,9 +33,14 @@ LONG_EVERY: Final = 4
 
 
 def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
-    """Yields runs without end. Of each 300, the first 200 alternate, since a scenario has few writes to aim at."""
+    """Yields runs without end. Of each 400, 200 are random, 100 are aimed, and 100 have stalls.
+
+    Runs with stalls are cheap, so they come early. The last runs are all random, since there are few calls to aim at.
+    """
     random, aimed = random_trials(calm, outline), _aimed_trials(calm, outline)
-    return map(next, itertools.cycle([random, aimed] * 100 + [random] * 100))
+    has_races = outline.stall_points and len(outline.clients) > 1
+    stalled = [_stalled_trials(calm, outline)] * 2 if has_races else []
+    return map(next, itertools.cycle([random, aimed, *stalled] * 50 + [random, aimed] * 50 + [random] * 100))
 
 
 def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
@@ -52,6 +60,11 @@ def _aimed_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
             rng = Random(f"{(seed := calm.seed + RUNS_MAX + 1 - number)}/faults")
             faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s)
             yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
+
+
+def _stalled_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+    for faults in draw_stalls(Random(f"{calm.seed}/stalls"), outline.stall_points, outline.length_s):
+        yield replace(calm, faults=faults)
 
 
 def _draw_snapshots(rng: Random, options: Mapping[str, Any]) -> Mapping[str, Any]:

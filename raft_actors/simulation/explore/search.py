@@ -30,7 +30,7 @@ from raft_actors.simulation.simulation import Simulation
 def explore(
     scenario: Callable[[Simulation[Any]], object],
     *,
-    runs: int = 300,
+    runs: int = 400,
     seed: int = 0,
     check_determinism: bool = True,
     **options: Any,
@@ -39,8 +39,9 @@ def explore(
 
     A first run has no faults, and shows how long the scenario takes and which clients and tasks it has, and when
     they write. The later runs cut those clients off; kill and pause the tasks; kill, pause and separate members; slow
-    down disks; and lose, repeat and reorder messages. Some faults begin just before or after a write. Each fault ends
-    by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    down disks; and lose, repeat and reorder messages. Some faults begin just before or after a write, and some runs
+    only stall tasks briefly, to reorder their calls. Each fault ends by itself. Most runs take frequent snapshots,
+    unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -62,19 +63,20 @@ def explore(
         check_determinism: Whether the first run's commands to a `state_machine` also go through the checks of
             `kv.testing.assert_deterministic`, without queries. They run in other processes, so pass False if the class
             needs a test's patch. A class that those processes cannot load is skipped, with a `RuntimeWarning`.
-        **options: Arguments of `simulate`, such as `members` and `state_machine`. `time_limit_s` defaults to the first
-            run's length, plus the lengths of the faults, plus 120 s. `record_dir` gets only the run of a failure.
+        **options: Arguments of `simulate`, such as `members` and `state_machine`. `time_limit_s` defaults to 300 s
+            for the first run. For a later run, it defaults to the first run's length, plus the lengths of the faults,
+            plus 120 s. `record_dir` gets only the run of a failure.
 
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", and in
-        "faults" how many of each kind took effect. For example, `{"runs": 300, "faults": {"kill": 143, ...}}`.
+        "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
         ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
-            nothing: before `heal` no simulated client makes a call or none of the tasks begins, the scenario returns a
-            coroutine or a generator, a thread calls the simulated store, a real store's client is used, or `connect`,
-            `start` or `shutdown` is called outside a task.
+            nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
+            calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
+            store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -138,7 +140,8 @@ def _counterexample(
     try:
         with _members_silenced():
             # State that an earlier run has left behind would repeat the failure, but also change the first run.
-            repeats = _is_same(found, found.trial.run()) and _is_same(first, calm.run())
+            # If the first run itself has failed, the recorded run below is the only check that it needs.
+            repeats = found is first or (_is_same(found, found.trial.run()) and _is_same(first, calm.run()))
             if repeats:
                 for simpler in shrink(found, length_s, lambda left: show(f"shrinking: down to {left} of the faults")):
                     best = simpler

@@ -20,6 +20,8 @@ Scenario: TypeAlias = Callable[[Simulation[Any]], object]
 
 SPARE_S: Final = 120
 """Virtual seconds that a run may take beyond the first run and its own faults."""
+FIRST_RUN_S: Final = 300
+"""The default time limit of the first run. With the hour of `simulate`, a deadlock would take minutes to report."""
 ALSO_FAILURES: Final = ("Failed", "CancelledError")
 """The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
 
@@ -48,7 +50,9 @@ class Trial:
     def arguments(self) -> dict[str, Any]:
         """All arguments of `simulate`."""
         arguments = {"seed": self.seed, **self.options}
-        if self.calm_s is not None:
+        if self.calm_s is None:
+            arguments.setdefault("time_limit_s", FIRST_RUN_S)
+        else:
             arguments.setdefault("time_limit_s", round(self.calm_s + sum(each[1] for each in self.faults)) + SPARE_S)
         return arguments
 

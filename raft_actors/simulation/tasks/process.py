@@ -97,6 +97,7 @@ class TaskProcess:
         self._thread = threading.Thread(target=self._run_thread, name=f"raft-task-{label}", daemon=True)
         self._thread.start()
         self.after(0, main, self)
+        time.on_process_start(label)
 
     @property
     def is_alive(self) -> bool:

@@ -1,10 +1,10 @@
-"""Eleven bugs that were published for other stores, rewritten for ours. With `is_fixed`, each is its corrected twin.
+"""Twelve bugs that were published for other stores, rewritten for ours. With `is_fixed`, each is its corrected twin.
 
 A program has only the bug of its report. So where the report is about a dead or frozen worker, calls wait out an
 outage. The kinds of aimed faults in faults/random_lists.py were chosen with these programs.
 
 The sources, in the order of the functions: Jepsen's analysis of etcd 3.4.3; etcd-io/jetcd#1444; lytics/metafora#26;
-coreos/torus#252; kubernetes/kubernetes#59848; resque/resque#300; rails/solid_queue#546; Jepsen again;
+coreos/torus#252; kubernetes/kubernetes#59848; resque/resque#300; rails/solid_queue#546; Jepsen again; rq/rq#739;
 formancehq/ledger#1565; hashicorp/nomad#13725; libp2p/go-libp2p-raft#69.
 """
 
@@ -232,6 +232,30 @@ def checked_then_frozen(sim: Sim, is_fixed: bool) -> None:
     assert set(done) <= set(outside["entries"]), "an update is lost"
 
 
+def child_of_finished_parent(sim: Sim, is_fixed: bool) -> None:
+    """A parent job queues its waiting children, and only then says that it has finished."""
+
+    async def parent(store: Any) -> None:
+        await asyncio.sleep(0.2)
+        async with store.transaction() as t:
+            for child in await t.get("waiting", []):
+                t.put(f"queued/{child}", True)
+            t.delete("waiting")
+            if is_fixed:
+                t.put("parent", "finished")
+        await store.put("parent", "finished")
+
+    async def add_child(store: Any) -> None:
+        async with store.transaction() as t:
+            if await t.get("parent") == "finished":
+                t.put("queued/child", True)
+            else:
+                t.put("waiting", ["child"])
+
+    started = [start(sim, "parent", parent, timeout_s=None), start(sim, "adder", add_child, timeout_s=None)]
+    assert "queued/child" in finish(sim, *started), "a child is never queued"
+
+
 # -- state machines ----------------------------------------------------------------------------------------------------
 
 
@@ -368,6 +392,7 @@ PUBLISHED: Final = {
     "pop before work": _bug(pop_before_work),
     "slot leak": _bug(slot_leak),
     "checked, then frozen": _bug(checked_then_frozen),
+    "child of a finished parent": _bug(child_of_finished_parent),
     "set order in apply": _bug(set_order_in_apply, Dispatcher, SortedDispatcher),
     "clock in apply": _bug(clock_in_apply, Tokens, StampedTokens),
     "snapshot of live state": _bug(snapshot_of_live_state, Accounts, CopiedAccounts),

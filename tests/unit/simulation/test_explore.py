@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.exploring import count_repeated
 from tests.support.simulation.planted_bugs import BUGS, Bank, CorrectBank, Sim
+from tests.support.simulation.published_bugs import PUBLISHED
 
 pytestmark = pytest.mark.long
 
@@ -56,6 +58,12 @@ def idle(sim: Sim, seconds: float) -> None:
 def one_put(sim: Sim) -> None:
     sim.sleep(0.1)
     sim.connect("ann").put("a", 1)
+
+
+def task_after_heal(sim: Sim, use: Callable[[kv.Client], object]) -> None:
+    sim.connect(timeout_s=None).put("a", 1)
+    sim.faults.heal()
+    sim.gather(sim.task(lambda: use(kv.connect(timeout_s=None))))
 
 
 class Fragile(CorrectBank):
@@ -187,6 +195,19 @@ class TestFailures:
         assert "limit of 121 s" in str(failure)
         assert "wait waits at" in str(failure)
 
+    def test_a_deadlock_takes_two_runs_of_five_minutes_and_a_long_scenario_gets_advice_that_works(self) -> None:
+        ends_s = []
+
+        def scenario(sim: Sim) -> None:
+            try:
+                idle(sim, 301)
+            finally:
+                ends_s.append(sim.now_s)
+
+        assert "pass a larger time_limit_s to explore" in str(failure_of(scenario, members=1))
+        assert ends_s == [300, 300]
+        explore(scenario, members=1, runs=1, time_limit_s=3600)
+
     def test_the_code_has_every_setting_and_pytests_own_failure_counts(self) -> None:
         worlds = []
 
@@ -246,8 +267,9 @@ class TestAiming:
                 sim.gather(sim.task(lambda own: (own.put("a", 1), own.get("a")), store))
 
             first, outline = first_run(Trial(scenario=scenario, seed=0, options={}), AppliedCommands())
-            runs = list(itertools.islice(schedule.trials(first.trial, outline), 300))
+            runs = list(itertools.islice(schedule.trials(first.trial, outline), 400))
             aimed = [fault for run in runs if run.seed == 0 for fault in run.faults]
+            aimed = [fault for fault in aimed if fault[2] != "pause" or fault[1] > 2.5]  # without the stalls
             assert len(aimed) == len(outline.writes) * (6 if consistency == "stale" else 4)
             assert {run.seed for run in runs} >= set(range(1, 201))
             return {(kind, length_s > 15.45) for _, length_s, kind, *_ in aimed}
@@ -255,6 +277,28 @@ class TestAiming:
         usual = {("isolate", True), ("drop", True), ("pause", True), ("kill", False)}
         assert aimed_kinds("linearizable") == usual
         assert aimed_kinds("stale") == usual | {("partition", False)}
+
+    def test_stalls_find_a_race_that_needs_two_late_tasks_and_a_new_process_repeats_it(self) -> None:
+        failure = failure_of(PUBLISHED[name := "child of a finished parent"].wrong.scenario, members=1, runs=40)
+        assert sorted(each[2:] for each in failure.faults) == [("pause", "adder"), ("pause", "parent")]
+        assert count_repeated(name, [failure]) == 1
+
+    def test_stalls_replace_no_run_and_come_at_each_start_read_and_write(self) -> None:
+        def work() -> None:
+            store = kv.connect()
+            store.put("a", store.get("a"))
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(work, label="ann"), sim.task(time.sleep, 1, label="bob"))
+
+        first, outline = first_run(Trial(scenario=scenario, seed=0, options={}), AppliedCommands())
+        assert [point.task for point in outline.stall_points] == ["ann", "bob", "ann", "ann"]
+        others = list(itertools.islice(schedule.trials(first.trial, replace(outline, stall_points=[])), 300))
+        runs = list(itertools.islice(schedule.trials(first.trial, outline), 400))
+        assert [run for run in runs if run in others] == others
+        stalls = [fault for run in runs if run not in others for fault in run.faults]
+        assert {(round(start_s * 1e6), task) for start_s, _, _, task in stalls} == set(outline.stall_points)
+        assert max(length_s for _, length_s, *_ in stalls) <= 2.5
 
     def test_a_downtime_that_does_not_matter_becomes_a_plain_kill(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def scenario(sim: Sim) -> None:
@@ -384,6 +428,13 @@ class TestRuns:
             (lambda sim: (sim.sleep(1), sim.faults.heal(), one_put(sim)), {}, "no simulated client makes a call"),
             (lambda sim: one_put(sim) or sim.task(kv.connect), {}, "no task has begun"),
             (lambda sim: (one_put(sim), sim.task(kv.connect), sim.faults.heal(), sim.sleep(1)), {}, "no task has"),
+            (lambda sim: task_after_heal(sim, lambda store: store.put("a", 2)), {}, "no task calls it before heal"),
+            (lambda sim: task_after_heal(sim, lambda store: store.lock("a").acquire()), {}, "no task calls it before"),
+            (
+                lambda sim: sim.task(time.sleep, 9) and task_after_heal(sim, lambda s: s.delete("a")),
+                {},
+                "no task calls",
+            ),
             (lambda sim: one_put(sim) or asyncio.sleep(1), {}, "whose body has not run"),
             (lambda sim: one_put(sim) or (each for each in "ab"), {}, "whose body has not run"),
             (asyncio.sleep, {}, "an async function"),
@@ -395,6 +446,20 @@ class TestRuns:
     def test_a_mistake_is_no_counterexample(self, scenario: Any, options: dict[str, Any], said: str) -> None:
         with pytest.raises(ConfigError, match=said):
             explore(scenario, members=1, **options)
+
+    def test_a_task_that_only_reads_may_come_after_heal(self) -> None:
+        def check(store: kv.Client) -> None:
+            with store.watch("a") as changes, store.transaction() as t:
+                assert next(changes).value == t.get("a") == store.wait_for("a") == store.scan()["a"]
+
+        explore(lambda sim: task_after_heal(sim, check), members=1, runs=1)
+
+    def test_a_task_that_writes_may_come_after_heal_if_one_has_called_before(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: kv.connect(timeout_s=None).get("a")))
+            task_after_heal(sim, lambda store: store.put("a", 2))
+
+        explore(scenario, members=1, runs=1)
 
 
 def in_a_thread(call: Callable[[], object]) -> None:
