@@ -94,6 +94,11 @@ def globals_of_callers() -> Iterator[dict[str, Any]]:
     return (frame.f_globals for frame, _line in traceback.walk_stack(sys._getframe(1)))
 
 
+def stack_of_caller() -> list[tuple[FrameType, int]]:
+    """Returns the frames that have led to the function that calls this one, with their lines, innermost first."""
+    return list(traceback.walk_stack(sys._getframe(1)))[1:]
+
+
 def stack_of(thread: threading.Thread) -> list[tuple[FrameType, int]]:
     """Returns the frames that another thread is in, with their lines, innermost first."""
     frame = sys._current_frames().get(thread.ident or 0)

@@ -194,13 +194,17 @@ class TimeLimitReached(RaftActorsError):
 class Counterexample(RaftActorsError, AssertionError):
     """`explore` has found a run in which the scenario fails. The cause of this error is the scenario's own error.
 
-    What to do: Run `code`, which repeats the failure, and add prints or breakpoints.
+    What to do: Read the calls in the message. To see more, run `code`, which repeats the failure, in a debugger.
 
     Attributes:
         code: Python source that repeats the failure. It needs only the scenario and your class.
         faults: The faults that remain after shrinking, as a list for `Faults.play`.
         runs: How many runs with faults it took to find the failure.
         run: The recorded run of `code`, for the analysis. None if pandas or pyarrow is not installed.
+        story: A dataframe of that run's calls to the store and its faults, in the order in which they began. Its
+            columns are `began_s` and `ended_s` (virtual seconds since the scenario began), `kind` ("call" or "fault"),
+            `who`, `file`, `line`, and as text `what`, `result` and `error`. None if pandas is not installed, or if the
+            failure did not repeat while the calls were noted.
     """
 
 

@@ -32,3 +32,10 @@ def deepest_place(frames: Iterable[tuple[FrameType, int]]) -> Place | None:
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NOT_THE_USERS
     ]
     return min(places, key=lambda place: "site-packages" in place.file or "dist-packages" in place.file, default=None)
+
+
+def is_called_by_the_store(frames: Iterable[tuple[FrameType, int]]) -> bool:
+    """Whether the nearest caller outside Python's own modules is the client's code, as when one call makes another."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
+    caller = next((each for each in modules if each.partition(".")[0] not in sys.stdlib_module_names), "")
+    return caller.startswith("raft_actors.") and not caller.startswith("raft_actors.simulation.")

@@ -220,7 +220,7 @@ def causes(*, members: Sequence[int], seed: int, seeds: int, seconds: float, on_
 @click.option("--clean-runs", default=140, show_default=True, type=click.IntRange(1), help="Of each corrected program.")
 @_record_option
 def explore(bugs: Sequence[str], seed: int, seeds: int, clean_runs: int, record: Path | None) -> None:
-    """How soon `explore` finds sixteen known bugs, how far it shrinks them, and its false alarms; about 20 minutes."""
+    """How soon `explore` finds known bugs, how far it shrinks them, and its false alarms; about 20 minutes."""
     _report("explore", list(run_explore(bugs or list(BUGS), range(seed, seed + seeds), clean_runs, _say)), record)
 
 

@@ -8,43 +8,50 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from statistics import median
 from typing import Final
+from unittest import mock
 
 import raft_actors
-from raft_actors import Counterexample
-from raft_actors.simulation.explore import schedule
+from raft_actors import Counterexample, TimeLimitReached, kv
+from raft_actors.simulation.explore import schedule, search
 from raft_actors.simulation.explore.machine_check import AppliedCommands
-from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.turns import REPOSITORY
 from tests.support.simulation import planted_bugs, published_bugs
-from tests.support.simulation.planted_bugs import Program
+from tests.support.simulation.planted_bugs import Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 
 BUGS: Final = PUBLISHED | planted_bugs.BUGS
-FOUND_SHARE_MIN: Final = 0.8
-"""Of the seeds."""
+NEEDS_STALLS: Final = "child of a finished parent"
 EARLY_RUNS_MAX: Final = 30
 RANDOM_RUNS: Final = 200
 """Of the default number of runs."""
+RUNS_WITHOUT_STALLS: Final = 300
+"""Likewise."""
 
 
 def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
     """`clean_runs` is the number of runs of each corrected program."""
     published: list[list[float]] = []
+    others_s = others_without_s = 0.0
     for name in names:
-        bug, found, runs, began_s = BUGS[name], list[Counterexample](), list[float](), time.process_time()
+        bug, found, runs, cpu_s, without_s = BUGS[name], list[Counterexample](), list[float](), 0.0, 0.0
         for seed in seeds:
+            began_s = time.process_time()
             if (failure := _explore(bug.wrong, seed=seed)) is not None:
                 found.append(failure)
+            cpu_s += (took_s := time.process_time() - began_s) / len(seeds)
+            without_s += _cpu_s_without_stalls(bug.wrong, seed, took_s) / len(seeds)
             runs.append(math.inf if failure is None else failure.runs)
             say(f"{name}, seed {seed}: {'not found' if failure is None else failure.message.splitlines()[0]}")
-        cpu_s = (time.process_time() - began_s) / len(seeds)
         left = [len(each.faults) for each in found]
-        yield Figure(name=f"{name}: found", value=len(found), unit="seeds", at_least=FOUND_SHARE_MIN * len(seeds))
+        yield Figure(name=f"{name}: found", value=len(found), unit="seeds", at_least=len(seeds))
         yield Figure(name=f"{name}: runs until found, median", value=median(runs) if median(runs) < math.inf else None)
         if name in PUBLISHED:
             published.append(runs)
@@ -56,14 +63,60 @@ def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callab
         yield Figure(name=f"{name}: faults left, median", value=median(left) if left else None, at_most=bug.faults_max)
         yield Figure(name=f"{name}: repeated in a new process", value=count_repeated(name, found), at_least=len(found))
         yield Figure(name=f"{name}: CPU time to find and shrink, mean", value=cpu_s, unit="s")
+        if name == NEEDS_STALLS:
+            yield Figure(name=f"{name}: the same, over that without stalls", value=cpu_s / without_s, at_most=0.25)
+        else:
+            others_s, others_without_s = others_s + cpu_s, others_without_s + without_s
         if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
             say(f"{name}, corrected: {alarm}")
         yield Figure(name=f"{name}: alarms in {clean_runs} corrected runs", value=int(alarm is not None), at_most=0)
     if len(published) == len(PUBLISHED):
-        mostly = sum(sum(map(math.isfinite, runs)) >= FOUND_SHARE_MIN * len(seeds) for runs in published)
         early = sum(median(runs) <= EARLY_RUNS_MAX for runs in published)
-        yield Figure(name="published bugs: found for four fifths of the seeds", value=mostly, at_least=10)
         yield Figure(name=f"published bugs: found within {EARLY_RUNS_MAX} runs at the median", value=early)
+    if set(names) == set(BUGS):
+        yield Figure(name="the other bugs: CPU time in all, mean", value=others_s, unit="s")
+        ratio = others_s / others_without_s
+        yield Figure(name="the other bugs: the same, over that without stalls", value=ratio, at_most=1.2)
+        yield from _deadlock_figures()
+
+
+def _cpu_s_without_stalls(program: Program, seed: int, with_stalls_s: float) -> float:
+    """A program without tasks gets no stalls, so its search need not be repeated."""
+    calm = Trial(scenario=program.scenario, seed=0, options={"state_machine": program.state_machine})
+    if not first_run(calm, AppliedCommands())[1].stall_points:
+        return with_stalls_s
+
+    def other_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
+        return schedule.trials(calm, replace(outline, stall_points=[]))
+
+    began_s = time.process_time()
+    with mock.patch.object(search, "trials", other_trials):
+        _explore(program, seed=seed, runs=RUNS_WITHOUT_STALLS)
+    return time.process_time() - began_s
+
+
+def _deadlock(sim: Sim) -> None:
+    def work(first: str, second: str) -> None:
+        store = kv.connect("any", timeout_s=None)
+        with store.lock(first):
+            time.sleep(0.1)
+            store.lock(second).acquire()
+
+    sim.gather(sim.task(work, "a", "b"), sim.task(work, "b", "a"))
+
+
+def _deadlock_figures() -> Iterator[Figure]:
+    began_s = time.process_time()
+    failure = _explore(Program(_deadlock))
+    report_s = time.process_time() - began_s
+    assert failure is not None
+    assert isinstance(failure.__cause__, TimeLimitReached)
+    began_s = time.process_time()
+    with suppress(TimeLimitReached), raft_actors.simulate() as sim:
+        _deadlock(sim)
+    hour_s = time.process_time() - began_s
+    yield Figure(name="a deadlock: CPU time until the report", value=report_s, unit="s")
+    yield Figure(name="a deadlock: the same, over that of one simulated hour", value=report_s / hour_s, at_most=0.25)
 
 
 def _explore(program: Program, **options: int) -> Counterexample | None:

@@ -38,13 +38,17 @@ MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
     "check_determinism=False."
 )
+NO_STORY: Final = (
+    "The calls are not listed, because the run went differently while they were noted. Noting takes the repr of each "
+    "argument and result, and wraps the clients' methods."
+)
 DOES_NOT_REPEAT: Final = (
     "The scenario does not repeat itself: a second run with the same seed and faults went differently, so nothing was "
     "shrunk. Use no real clock, no unseeded random numbers, and no state that outlives a run."
 )
 
 
-def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats: bool) -> str:
+def message_of(result: TrialResult, found_in: int, drawn_count: int, story: str, *, repeats: bool) -> str:
     """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
     faults = result.trial.faults
     if not repeats:
@@ -61,6 +65,7 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats:
         if any(map(_hits_task, faults)):
             lines.append(ONLY_SIMULATED)
         paragraphs.append("\n".join(["The faults:", *lines]))
+    paragraphs += [story] if story else []
     paragraphs += _advice(result) if repeats else [DOES_NOT_REPEAT]
     paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result).rstrip()}")
     return "\n\n".join(paragraphs)
@@ -113,7 +118,13 @@ def _hits_task(entry: Entry) -> bool:
 
 
 def _in_words(entry: Entry) -> str:
-    """Describes one of the faults that faults/random_lists.py draws."""
+    call = NamedEntry.of(entry)
+    is_instant = call.method == "kill" and not call.keywords
+    return f"at {call.start_s:.10g} s{'' if is_instant else f', for {call.length_s:g} s'}: {effect_of(entry)}"
+
+
+def effect_of(entry: Entry) -> str:
+    """Describes one of the faults that a search draws."""
     call = NamedEntry.of(entry)
     node = call.arguments[0] if call.arguments else None
     who = f"the {node}" if node in ROLES else f"{'task' if _hits_task(entry) else 'client'} {node!r}"
@@ -121,7 +132,7 @@ def _in_words(entry: Entry) -> str:
         case "kill" if call.keywords:
             what = f"{who} is killed, and stays down"
         case "kill":
-            return f"at {call.start_s:.10g} s: {who} is killed, and restarts"
+            what = f"{who} is killed, and restarts"
         case "isolate":
             what = f"{who} is cut off, and the messages {'arrive afterwards' if call.keywords['held'] else 'are lost'}"
         case "drop" if "dst" in call.keywords:
@@ -137,7 +148,7 @@ def _in_words(entry: Entry) -> str:
         case _:
             effect = "arrive twice" if call.method == "duplicate" else "are overtaken"
             what = f"{100 * call.arguments[0]:g} % of all messages {effect}"
-    return f"at {call.start_s:.10g} s, for {call.length_s:g} s: {what}"
+    return what
 
 
 def code_of(result: TrialResult) -> str:

@@ -19,9 +19,10 @@ from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
-from raft_actors.simulation.explore.report import code_of, code_of_search, message_of, message_of_flaw
+from raft_actors.simulation.explore.report import NO_STORY, code_of, code_of_search, message_of, message_of_flaw
 from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
+from raft_actors.simulation.explore.story import frame_of, run_with_story, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
 
@@ -72,7 +73,8 @@ def explore(
         "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`.
 
     Raises:
-        Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
+        Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
+            code that repeats the failure.
         ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
             nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
@@ -103,7 +105,9 @@ def _search(
         if (flaw := applied.find_flaw(state_machine)) is not None:
             code = code_of_search(calm, calm.seed // (RUNS_MAX + 1))
             message = message_of_flaw(flaw, code)
-            raise Counterexample(message, code=code, faults=[], runs=0, run=_run_of(calm.run(record_dir))) from flaw
+            recorded, steps = run_with_story(calm, record_dir)
+            run, story = _run_of(recorded), frame_of(steps)
+            raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     effective = Counter[str]()
     for number, trial in enumerate(islice(trials(replace(calm, calm_s=first.ended_s), outline), runs), 1):
         show(f"searching: run {number} of {runs}")
@@ -135,7 +139,7 @@ def _counterexample(
     show: Callable[[str], None],
 ) -> Counterexample:
     """Repeats and shrinks the failure of the run with this number. `first` is the run without faults."""
-    best, calm = found, first.trial
+    best, calm, story, frame = found, first.trial, "", None
     show(f"repeating: run {number} has failed")
     try:
         with _members_silenced():
@@ -151,13 +155,19 @@ def _counterexample(
                 show("shrinking: the lengths of the faults")
                 for shorter in shorten(best):
                     best = shorter
-                repeats = _is_same(best, recorded := best.trial.run(record_dir))
-                best = recorded if repeats else found
+                recorded, steps = run_with_story(best.trial, record_dir)
+                if _is_same(best, recorded):  # the earlier error's traceback has none of the story's wrappers
+                    best, story, frame = recorded._replace(error=best.error), text_of(steps), frame_of(steps)
+                elif repeats := _is_same(best, recorded := best.trial.run(record_dir)):
+                    best, story = recorded, NO_STORY
+                else:
+                    best = found
     except KeyboardInterrupt as interruption:
         interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best)}")
         raise
-    message = message_of(best, number, len(found.trial.faults), repeats=repeats)
-    error = Counterexample(message, code=code_of(best), faults=list(best.trial.faults), runs=number, run=_run_of(best))
+    message = message_of(best, number, len(found.trial.faults), story, repeats=repeats)
+    faults = list(best.trial.faults)
+    error = Counterexample(message, code=code_of(best), faults=faults, runs=number, run=_run_of(best), story=frame)
     error.__cause__ = best.error
     return error
 

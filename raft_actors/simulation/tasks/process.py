@@ -30,7 +30,7 @@ from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.kv import cpython
 from raft_actors.kv.client import Client
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US, SimulatedLoop
-from raft_actors.simulation.places import deepest_place
+from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.tasks import replacements
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
@@ -104,10 +104,13 @@ class TaskProcess:
         return self._phase is _Phase.ALIVE
 
     def describe_wait(self) -> str:
-        """Says at which line the function is. Between two turns, a coroutine's line says more than `asyncio.run`."""
+        return "in a call of the store" if (place := self.waiting_place()) is None else f"at {place}"
+
+    def waiting_place(self) -> Place | None:
+        """Returns the line at which the function is. Between turns, a coroutine's line says more than `asyncio.run`."""
         own = [deepest_place(cpython.stack_of(self._thread))]
         places = own if self._has_turn else [*self.loop.waiting_places(), *own]
-        return next((f"at {place}" for place in places if place is not None), "in a call of the store")
+        return next((place for place in places if place is not None), None)
 
     # -- faults, and the end ------------------------------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ SNAPSHOTS = RaftConfig(snapshot_log_bytes=256)
 def failure_of(scenario: Any, **options: Any) -> Counterexample:
     with pytest.raises(Counterexample) as caught:
         explore(scenario, **options)
-    assert len(str(caught.value).splitlines()) <= 24
+    assert len(str(caught.value).splitlines()) <= 24 + 42, "the story has up to 42 lines"
     return caught.value
 
 
