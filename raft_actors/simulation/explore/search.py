@@ -19,9 +19,10 @@ from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
-from raft_actors.simulation.explore.report import code_of, code_of_search, message_of, message_of_flaw
+from raft_actors.simulation.explore.report import NO_STORY, code_of, code_of_search, message_of, message_of_flaw
 from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
+from raft_actors.simulation.explore.story import frame_of, run_with_story, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
 
@@ -30,7 +31,7 @@ from raft_actors.simulation.simulation import Simulation
 def explore(
     scenario: Callable[[Simulation[Any]], object],
     *,
-    runs: int = 300,
+    runs: int = 400,
     seed: int = 0,
     check_determinism: bool = True,
     **options: Any,
@@ -39,8 +40,9 @@ def explore(
 
     A first run has no faults, and shows how long the scenario takes and which clients and tasks it has, and when
     they write. The later runs cut those clients off; kill and pause the tasks; kill, pause and separate members; slow
-    down disks; and lose, repeat and reorder messages. Some faults begin just before or after a write. Each fault ends
-    by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    down disks; and lose, repeat and reorder messages. Some faults begin just before or after a write, and some runs
+    only stall tasks briefly, to reorder their calls. Each fault ends by itself. Most runs take frequent snapshots,
+    unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -62,19 +64,21 @@ def explore(
         check_determinism: Whether the first run's commands to a `state_machine` also go through the checks of
             `kv.testing.assert_deterministic`, without queries. They run in other processes, so pass False if the class
             needs a test's patch. A class that those processes cannot load is skipped, with a `RuntimeWarning`.
-        **options: Arguments of `simulate`, such as `members` and `state_machine`. `time_limit_s` defaults to the first
-            run's length, plus the lengths of the faults, plus 120 s. `record_dir` gets only the run of a failure.
+        **options: Arguments of `simulate`, such as `members` and `state_machine`. `time_limit_s` defaults to 300 s
+            for the first run. For a later run, it defaults to the first run's length, plus the lengths of the faults,
+            plus 120 s. `record_dir` gets only the run of a failure.
 
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", and in
-        "faults" how many of each kind took effect. For example, `{"runs": 300, "faults": {"kill": 143, ...}}`.
+        "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`.
 
     Raises:
-        Counterexample: A run has failed. The message has the remaining faults, and code that repeats the failure.
+        Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
+            code that repeats the failure.
         ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
-            nothing: before `heal` no simulated client makes a call or none of the tasks begins, the scenario returns a
-            coroutine or a generator, a thread calls the simulated store, a real store's client is used, or `connect`,
-            `start` or `shutdown` is called outside a task.
+            nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
+            calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
+            store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -101,7 +105,9 @@ def _search(
         if (flaw := applied.find_flaw(state_machine)) is not None:
             code = code_of_search(calm, calm.seed // (RUNS_MAX + 1))
             message = message_of_flaw(flaw, code)
-            raise Counterexample(message, code=code, faults=[], runs=0, run=_run_of(calm.run(record_dir))) from flaw
+            recorded, steps = run_with_story(calm, record_dir)
+            run, story = _run_of(recorded), frame_of(steps)
+            raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     effective = Counter[str]()
     for number, trial in enumerate(islice(trials(replace(calm, calm_s=first.ended_s), outline), runs), 1):
         show(f"searching: run {number} of {runs}")
@@ -133,12 +139,13 @@ def _counterexample(
     show: Callable[[str], None],
 ) -> Counterexample:
     """Repeats and shrinks the failure of the run with this number. `first` is the run without faults."""
-    best, calm = found, first.trial
+    best, calm, story, frame = found, first.trial, "", None
     show(f"repeating: run {number} has failed")
     try:
         with _members_silenced():
             # State that an earlier run has left behind would repeat the failure, but also change the first run.
-            repeats = _is_same(found, found.trial.run()) and _is_same(first, calm.run())
+            # If the first run itself has failed, the recorded run below is the only check that it needs.
+            repeats = found is first or (_is_same(found, found.trial.run()) and _is_same(first, calm.run()))
             if repeats:
                 for simpler in shrink(found, length_s, lambda left: show(f"shrinking: down to {left} of the faults")):
                     best = simpler
@@ -148,13 +155,19 @@ def _counterexample(
                 show("shrinking: the lengths of the faults")
                 for shorter in shorten(best):
                     best = shorter
-                repeats = _is_same(best, recorded := best.trial.run(record_dir))
-                best = recorded if repeats else found
+                recorded, steps = run_with_story(best.trial, record_dir)
+                if _is_same(best, recorded):  # the earlier error's traceback has none of the story's wrappers
+                    best, story, frame = recorded._replace(error=best.error), text_of(steps), frame_of(steps)
+                elif repeats := _is_same(best, recorded := best.trial.run(record_dir)):
+                    best, story = recorded, NO_STORY
+                else:
+                    best = found
     except KeyboardInterrupt as interruption:
         interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best)}")
         raise
-    message = message_of(best, number, len(found.trial.faults), repeats=repeats)
-    error = Counterexample(message, code=code_of(best), faults=list(best.trial.faults), runs=number, run=_run_of(best))
+    message = message_of(best, number, len(found.trial.faults), story, repeats=repeats)
+    faults = list(best.trial.faults)
+    error = Counterexample(message, code=code_of(best), faults=faults, runs=number, run=_run_of(best), story=frame)
     error.__cause__ = best.error
     return error
 
