@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from os import getpid  # the real one: a simulation replaces `os.getpid` in its tasks
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raft_actors.client.operation import Operation, Result
@@ -52,12 +52,12 @@ class Callbacks:
         self._closed = False
         self._running: Callback | None = None
         """The callback that runs now, if any."""
-        self._process = os.getpid()
+        self._process = getpid()
 
     @property
     def is_of_the_parent(self) -> bool:
         """Whether the current process is a forked child of the process that runs the client's threads."""
-        return os.getpid() != self._process
+        return getpid() != self._process
 
     def expect_one(self) -> None:
         """Call this before attaching a callback: it starts the thread if needed. Raises `TooManyCallbacks`."""

@@ -94,7 +94,7 @@ class SimulatedRuntime(ClientRuntime):
         return future.result(0)
 
     def future_waiters(self) -> list[Any]:
-        return _FutureWaiters(self._time)
+        return FutureWaiters(self._time)
 
     def must_not_block(self, loop: asyncio.AbstractEventLoop) -> bool:
         """To any other loop, such as a notebook's, the whole simulation is a computation."""
@@ -154,7 +154,7 @@ class _SimulatedWorker:
             self._schedule(0 if self._is_woken else max(PAUSE_US_MIN, to_us(wait_s)))
 
 
-class _FutureWaiters(list[Any]):
+class FutureWaiters(list[Any]):
     """Lets `concurrent.futures.wait` and `as_completed` wait in virtual time. Each adds a waiter to the list of every
     future, and then blocks on the waiter's `event`."""
 

@@ -7,7 +7,7 @@ import inspect
 import itertools
 import traceback
 import weakref
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict
 from functools import partial
@@ -43,9 +43,10 @@ from raft_actors.simulation.event_loop import SimulatedLoop
 from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.ray_calls import gate
+from raft_actors.simulation.ray_calls.cluster import SimulatedRay
 from raft_actors.simulation.recording import SimulationRecorder
 from raft_actors.simulation.tasks.process import TaskProcess
-from raft_actors.simulation.tasks.task import SimulatedTask, plain_function
+from raft_actors.simulation.tasks.task import SimulatedTask, plain_function, stated_retries
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
 from raft_actors.simulation.world import World
@@ -244,6 +245,7 @@ class Simulation(Generic[C]):
         self._recorder = recorder
         self._tasks: dict[Node, SimulatedTask] = {}
         self._task_runtimes: dict[TaskProcess, SimulatedRuntime] = {}
+        self._ray = SimulatedRay(self._time, seed, world.durations.restart_ms, self._tasks, self._add_task)
         self._time.describe_tasks = self._describe_tasks
         self._injector = SimulatedInjector(world, self._time, recorder.now_ns, recorder.clients, self._tasks)
         self._faults = Faults(SIMULATED, self._injector, self._runtime)
@@ -334,11 +336,15 @@ class Simulation(Generic[C]):
         In a task, `kv.connect` and `kv.start` return a client of the simulated store, whatever the name, and
         `kv.shutdown` does nothing. The same goes for your own state machine. `time.sleep`, `time.time`,
         `time.monotonic` and `asyncio.run` are virtual, if you call them through their modules. Only one task runs at
-        a time, until it waits in one of these or for the store.
+        a time, until it waits in one of these, for the store or for Ray.
+
+        The function may be a Ray driver. Its remote functions and actors become further simulated processes, with
+        labels such as "work-1" and "Counter-1". Any other Ray call raises `UnsupportedEnvironment`, and none reaches a
+        real Ray. `os._exit` ends only the task's process.
 
         `faults.kill` and `faults.pause` take the label, until the function has ended. A killed task stops at once,
         and starts again from the top when a killed member would. Its `finally` blocks run only at the end of the
-        simulation, and reach no member. Globals and arguments survive a kill, so they can stand for the outside world.
+        simulation, and reach no member. An object from `outside` can stand for the outside world.
 
         Example:
             def worker():
@@ -353,7 +359,8 @@ class Simulation(Generic[C]):
                 assert sim.connect().get("starts") == 2
 
         Args:
-            function: A blocking function, an async function, or one with `@ray.remote`, whose options are ignored.
+            function: A blocking function, an async function, or one with `@ray.remote`. Of its options, only
+                `max_retries` and `retry_exceptions` count. A kill that leaves no retry raises `WorkerCrashedError`.
             *arguments: Its arguments. Of a simulated client, or a handle such as a queue, the task gets its own copy.
             label: The name that identifies the task and its clients in the run and in faults. By default, the tasks
                 are "task-1", "task-2" and so on.
@@ -369,16 +376,37 @@ class Simulation(Generic[C]):
         """
         self._require_outside_tasks("task", "start every task outside the tasks")
         self._time.require_usable()
-        label = f"task-{len(self._tasks) + 1}" if label is None else plain(label)
+        number = sum(not task.is_remote for task in self._tasks.values()) + 1
+        label = f"task-{number}" if label is None else plain(label)
         self._check_task_label(label)
         gate.install()
-        task = self._tasks[label] = SimulatedTask(
-            self._time, label, plain_function(function), arguments, self._connect_in_task
-        )
-        self._recorder.clients[label] = None
+        task = self._add_task(label, plain_function(function), arguments=arguments, retries=stated_retries(function))
         result = self.spawn(task.result())
         result.add_done_callback(lambda _: task.cancel())
         return result
+
+    def outside(self, thing: T) -> T:
+        """Lets an object stand for the outside world, such as a list of the emails that were sent. Returns it.
+
+        `.remote()` copies its arguments, and the function's closure and globals. A task would append to its own copy
+        of a list, and a check of the original would always pass. This object is never copied: all tasks and actors
+        share it with the scenario, and it survives their deaths.
+
+        Example:
+            @ray.remote
+            def notify(sent):
+                sent.append("hello")
+
+            with raft_actors.simulate() as sim:
+                sent = sim.outside([])
+                sim.gather(sim.task(lambda: ray.get(notify.remote(sent))))
+                assert sent == ["hello"]
+
+        Args:
+            thing: Any object. It need not be picklable.
+        """
+        self._ray.outside[id(thing)] = thing
+        return thing
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a coroutine, which runs whenever virtual time passes. Returns its task at once.
@@ -533,6 +561,11 @@ class Simulation(Generic[C]):
             runtime = self._task_runtimes[process] = self._new_runtime(process_id, process)
         return self._new_client(process.label, runtime, TaskServers(self._world, process), **options)
 
+    def _add_task(self, label: str, function: Callable[..., Any], **options: Any) -> SimulatedTask:
+        self._tasks[label] = SimulatedTask(self._time, label, function, self._connect_in_task, self._ray, **options)
+        self._recorder.clients[label] = None
+        return self._tasks[label]
+
     def _check_task_label(self, label: str) -> None:
         encode_name(label)
         if label in self._tasks:
@@ -547,7 +580,7 @@ class Simulation(Generic[C]):
         return [
             f"the task {label!r} {f'waits {task.process.describe_wait()}' if task.process.is_alive else 'is down'}"
             for label, task in self._tasks.items()
-            if not task.has_ended
+            if not task.has_ended and not (task.is_remote and task.process.waiting_place() is None)  # an idle actor
         ]
 
     def _commit_first_write(self) -> None:

@@ -38,6 +38,7 @@ NEED_NO_CLUSTER: Final = {
 IN_A_TASK: Final = "run this part of the program on Ray"
 DURABLE: Final = "test it on Ray, with kv.testing.assert_survives_crashes"
 OUTSIDE_TASKS: Final = "make Ray calls only in a function that sim.task runs, and not in a thread that it starts"
+NODE_ADDRESS: Final = "127.0.0.1"
 NEAR_FRAMES: Final = 6
 """Enough to reach the caller of a function that Ray has wrapped several times."""
 
@@ -109,10 +110,11 @@ def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **optio
     if name == "internal_kv_initialized":  # Ray's usage statistics ask, and would then write to the head
         return False
     if name == "ray.util.get_node_ip_address":
-        return "127.0.0.1"
+        return NODE_ADDRESS
+    task: Any = this_thread.task
     if name == "ray.is_initialized":
-        return original()
-    reject(name)
+        return task is not None or original()
+    return reject(name) if task is None else task.ray.call(name, *arguments, **options)
 
 
 def _start_thread(start: Callable[..., None], thread: threading.Thread) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 from raft_actors.network.ray_internals import Ability
@@ -25,13 +26,16 @@ CONNECTIONS: Final = {"core_worker", "gcs_client"}
 """The attributes of Ray's `Worker` through which its compiled code and its libraries reach a cluster."""
 RELEASES: Final = ("remove_object_ref_reference", "remove_actor_handle_reference")
 """What Ray calls on a connection when Python frees a real ref or handle, which may happen in any thread."""
+METHOD_OPTIONS: Final = ("num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport")
 
 SIMULATED_CALLS: Final = Ability(
     *_ENTRANCES,
     _WORKER,
     *(f"ray/_private/worker.py:{name}" for name in sorted(CONNECTIONS)),
     *(f"ray._raylet:CoreWorker.{name}" for name in RELEASES),
-    loss="a simulated task can make no Ray call",
+    *(f"ray/remote_function.py:{name}" for name in ("_function", "_default_options", "serialized_runtime_env_info")),
+    *(f"ray/actor.py:__ray_{name}__" for name in (*METHOD_OPTIONS, "actor_class")),
+    loss="a simulated task can make no Ray call, and ignores the retries of its function",
 )
 
 
@@ -43,3 +47,22 @@ def entrances() -> list[tuple[Any, str]]:
 
 def worker_class() -> type | None:
     return SIMULATED_CALLS.available().get(_WORKER)
+
+
+def stated_options(remote_function: Any) -> Mapping[str, Any]:
+    """Returns the arguments of the function's `@ray.remote`."""
+    return {} if SIMULATED_CALLS.find() is None else remote_function._default_options
+
+
+def function_and_options(remote_function: Any, options: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Takes what `RemoteFunction._remote` gets, and returns the user's function and options."""
+    return remote_function._function, {**options, "serialized_runtime_env_info": None}
+
+
+def plain_class(actor_class: Any) -> Any:
+    return actor_class.__ray_actor_class__
+
+
+def method_options(method: object) -> dict[str, Any]:
+    """Returns the arguments of the method's `@ray.method`."""
+    return {name: getattr(method, f"__ray_{name}__", None) for name in METHOD_OPTIONS}

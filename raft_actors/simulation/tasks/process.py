@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import signal
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from os import getpid, kill
 from time import monotonic
-from typing import Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft_actors.client import futures
 from raft_actors.client.redirection import this_thread
@@ -34,6 +36,9 @@ from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.tasks import replacements
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
+
+if TYPE_CHECKING:
+    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
 
 T = TypeVar("T")
 
@@ -73,13 +78,23 @@ class TaskProcess:
         label: The task's.
         main: Runs the user's function, in this process's thread.
         connect: Returns a client for this process. It gets the process, the client's class and its options.
+        ray: Answers the process's Ray calls.
     """
 
     def __init__(
-        self, time: VirtualTime, label: str, main: Callable[[TaskProcess], object], connect: Callable[..., Any]
+        self,
+        time: VirtualTime,
+        label: str,
+        main: Callable[[TaskProcess], object],
+        connect: Callable[..., Any],
+        ray: SimulatedRay,
     ) -> None:
         self._time = time
         self.label = label
+        self.ray = ray
+        self.pid = getpid()
+        """The process of a remote call gets one of its own."""
+        self.at_kill: list[Callable[[], object]] = []
         self._connect = connect
         self._clients: list[Any] = []
         self.loop = SimulatedLoop(self, time.require_thread)  # type: ignore[abstract]  # it has no sockets
@@ -125,6 +140,8 @@ class TaskProcess:
         if self.is_alive:
             self._phase = _Phase.KILLED
             self.errors += self.loop.take_errors()
+            for act in self.at_kill:
+                act()
 
     def end(self) -> None:
         """Unwinds the stack and closes the clients. Only now do the `finally` blocks of a killed function run."""
@@ -189,6 +206,24 @@ class TaskProcess:
 
     def time_monotonic(self) -> float:
         return self.now_us / SECOND_US
+
+    def os__exit(self, status: int) -> None:
+        self._require_alive()
+        self.ray.crash(self, "crashes")
+        self.wait_until(None, None)
+
+    def os_getpid(self) -> int:
+        return self.pid
+
+    def os_kill(self, pid: int, number: int) -> None:
+        if (pid, number) == (self.pid, signal.SIGKILL):
+            self.os__exit(1)
+        elif pid in self.ray.pids:
+            self._require_alive()
+            self.ray.send_signal(self.ray.pids[pid], number)
+            self.wait_until(None, 0)  # this process may have died with its owner
+        else:
+            kill(pid, number)
 
     def asyncio_run(self, main: Coroutine[Any, Any, T], **ignored: Any) -> T:
         """Like its namesake, it cancels the other coroutines at the end."""

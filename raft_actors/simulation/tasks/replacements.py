@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pkgutil
 import threading
 import time
@@ -12,12 +13,17 @@ from typing import Any, Final
 
 from raft_actors.client.redirection import this_thread
 
-REPLACED: Final = ((time, "sleep"), (time, "time"), (time, "monotonic"), (asyncio, "run"))
+REPLACED: Final = (
+    *((time, "sleep"), (time, "time"), (time, "monotonic"), (asyncio, "run")),
+    *((os, "_exit"), (os, "getpid"), (os, "kill")),
+)
 """A `TaskProcess` has a method for each, such as `time_sleep`."""
 
 _lock: Final = threading.Lock()
 _users: Final[set[object]] = set()
 """The processes that have their turn: one at most for each simulation."""
+
+os.register_at_fork(after_in_child=lambda: setattr(this_thread, "task", None))  # the child has to end in `os._exit`
 
 
 class _Replacement:

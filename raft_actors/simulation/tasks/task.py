@@ -6,15 +6,26 @@ import asyncio
 import inspect
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from ray.exceptions import WorkerCrashedError
+from ray.remote_function import RemoteFunction
 
 from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.handle import Handle
+from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
+from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries
 from raft_actors.simulation.virtual_time import VirtualTime
+
+if TYPE_CHECKING:
+    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+
+RETRY_US: Final = 1000
+"""From an exception to the next attempt."""
 
 
 def plain_function(function: Any) -> Callable[..., Any]:
@@ -27,26 +38,50 @@ def plain_function(function: Any) -> Callable[..., Any]:
     if not callable(plain):
         raise WrongArgumentType(
             f"{function!r:.80} is not a function: pass the function itself, without .options, as in sim.task(work, 7). "
-            "For an actor, write a function that creates and calls its plain class"
+            "For an actor, pass a function that creates it and calls it"
         )
     return cast("Callable[..., Any]", plain)
 
 
+def stated_retries(function: Any) -> Retries | None:
+    """Returns None for a plain function. Without `max_retries`, only retries after exceptions have Ray's limit."""
+    if not isinstance(function, RemoteFunction):
+        return None
+    options = internals.stated_options(function)
+    exceptions, limit = options.get("retry_exceptions") or False, options.get("max_retries")
+    return Retries((TASK_RETRIES if exceptions else -1) if limit is None else limit, exceptions)
+
+
 class SimulatedTask:
-    """Starts the function at once. `connect` is that of `TaskProcess`."""
+    """Starts the function at once. `connect` and `ray` are those of `TaskProcess`.
+
+    A plain function has no `retries`, and starts again however often it is killed. The task of a remote call has no
+    result: its function delivers that itself, and `give_up` gets the reason when a death leaves no retry.
+    """
 
     def __init__(
         self,
         time: VirtualTime,
         label: str,
         function: Callable[..., Any],
-        arguments: Sequence[Any],
         connect: Callable[..., Any],
+        ray: SimulatedRay,
+        *,
+        arguments: Sequence[Any] = (),
+        retries: Retries | None = None,
+        give_up: Callable[[str], object] | None = None,
     ) -> None:
+        self.is_plain, self.is_remote = retries is None, give_up is not None
+        self._retries = retries or Retries(-1)
+        self._give_up = give_up or self._fail_as_crashed
+        self._was_hit = False
+        """Whether an injected kill has spent one of the retries."""
+        self.cause_of_death = ""
+        """Of the latest process that has died."""
         self._time = time
         self._function = function
-        self._arguments = [_copier(each) for each in arguments]
-        self._new_process = partial(TaskProcess, time, label, self._main, connect)
+        self._arguments = [copier(each) for each in arguments]
+        self._new_process = partial(TaskProcess, time, label, self._main, connect, ray)
         self._outcome: asyncio.Future[tuple[Any, BaseException | None]] = time.loop.create_future()
         self.has_begun = False
         self.has_ended = False
@@ -61,7 +96,8 @@ class SimulatedTask:
     # -- faults. They take a `ProcessKind` like those of a member, although a task has only one process. ---------------
 
     def kill(self, kind: object) -> None:
-        self.process.kill()
+        self._was_hit |= self.process.is_alive
+        self.lose_process()
 
     def pause(self, kind: object) -> None:
         self.process.pause()
@@ -70,15 +106,30 @@ class SimulatedTask:
         self.process.resume()
 
     def restart(self) -> None:
-        if not self.has_ended:
+        if not self.has_ended and not self.process.is_alive:
             self.processes.append(self._new_process())
+
+    def lose_process(self) -> None:
+        """Kills the process, which spends a retry."""
+        if self.process.is_alive:
+            is_final = not self.has_ended and not self._retries.spend()
+            self.cause_of_death = self.describe_death(is_final=is_final)
+            if is_final:
+                self._give_up(self.cause_of_death)
+                self.has_ended = True
+            self.process.kill()
+
+    def describe_death(self, *, is_final: bool) -> str:
+        """`is_final`: whether the death ends the task, or one of its calls."""
+        death = f"the process of {self.process.label!r} has died"
+        return f"{death}, and {USED_UP}" if is_final and self._was_hit else death
 
     # -- the result ---------------------------------------------------------------------------------------------------
 
-    def cancel(self) -> None:
+    def cancel(self, reason: str = "it was cancelled") -> None:
         """Kills the task permanently, unless its function has ended."""
         if not self.has_ended:
-            self.has_ended = True
+            self.has_ended, self.cause_of_death = True, reason
             self.process.kill()
 
     async def result(self) -> Any:
@@ -96,10 +147,25 @@ class SimulatedTask:
             value = self._call(process)
         except BaseException as failure:
             error = failure
-        if process.is_alive:
-            self.has_ended = True
-            if not self._outcome.cancelled():
-                self._outcome.set_result((value, error))
+        if not process.is_alive:
+            return
+        if error is not None and self.is_remote:  # no error of the user's comes this far, and nobody would see it
+            process.errors.append(error)
+        elif error is not None and self._retries.spend_on(error):
+            process.after(RETRY_US, self._main, process)
+        else:
+            self._end(value, error)
+            process.ray.disconnect(process)
+
+    def _fail_as_crashed(self, reason: str) -> None:
+        error = WorkerCrashedError()
+        error.add_note(reason)
+        self._end(None, error)
+
+    def _end(self, value: Any, error: BaseException | None) -> None:
+        self.has_ended = True
+        if not self._outcome.cancelled():
+            self._outcome.set_result((value, error))
 
     def _call(self, process: TaskProcess) -> Any:
         try:
@@ -118,7 +184,7 @@ class SimulatedTask:
         return value
 
 
-def _copier(argument: Any) -> Callable[[TaskProcess], Any]:
+def copier(argument: Any) -> Callable[[TaskProcess], Any]:
     """Returns what gives a process this argument. As on Ray, it gets its own copy of a client, or of a handle such as
     a queue. Raises `ConfigError` for a client of a real store."""
     match argument:
@@ -139,7 +205,7 @@ def _copier(argument: Any) -> Callable[[TaskProcess], Any]:
             return lambda process: group(process, consistency=argument._consistency).aio
         case AsyncClient() | Handle() | Election() | AsyncElection():
             make, parts, *states = cast("tuple[Any, ...]", argument.__reduce__())
-            return partial(_rebuild, make, [_copier(part) for part in parts], states)
+            return partial(_rebuild, make, [copier(part) for part in parts], states)
         case _:
             return lambda _: argument
 

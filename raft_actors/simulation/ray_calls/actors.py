@@ -1,0 +1,263 @@
+"""Ray's actors as simulated processes.
+
+A call *waits* in its caller until its arguments and the actor are ready. It is then *sent*, and stays so until its
+reply has left the actor's process. If that process dies, each sent call spends a retry, even one that had not begun.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from ray.actor import ActorHandle
+from ray.exceptions import ActorDiedError, ActorUnavailableError
+
+from raft_actors.errors import UnsupportedEnvironment
+from raft_actors.network.ray_internals import is_rays_name
+from raft_actors.simulation.ray_calls import internals
+from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, Call, checked_options, finish
+from raft_actors.simulation.ray_calls.gate import reject
+from raft_actors.simulation.ray_calls.objects import Failure, Loss, Outcome, StandIn, Worker, calling_worker
+from raft_actors.simulation.tasks.retries import Retries
+
+ASYNC_CALLS_MAX: Final = 1000
+"""Ray's default for `max_concurrency` of an async actor."""
+FIRST_BACKOFF_US: Final = 100_000
+BACKOFF_US_MAX: Final = 5_000_000
+"""Of a call that finds its actor restarting. Each pause is twice the last."""
+
+
+class _Lifeline:
+    """The handles and the unfinished calls of an actor share this object. When Python frees it, the actor ends."""
+
+    def __init__(self, end: Callable[[], object]) -> None:
+        self._end = end
+
+    def __del__(self) -> None:
+        self._end()
+
+
+class Handle(StandIn):
+    """Stands for an `ActorHandle`. One from `ray.get_actor` has no lifeline, since it does not keep the actor alive."""
+
+    __class__ = property(lambda _: ActorHandle)  # type: ignore[assignment]
+
+    def __init__(self, actor: Actor, lifeline: _Lifeline | None, holder: Worker) -> None:
+        self._of_actor, self._lifeline = actor, lifeline
+        holder.handles[id(self)] = self
+
+    def __getattr__(self, name: str) -> _Method:
+        if is_rays_name(name):
+            reject(f"an actor's {name}")
+        if not inspect.isroutine(method := getattr(self._of_actor.cls, name, None)) or hasattr(object, name):
+            raise AttributeError(f"'ActorHandle' object has no attribute {name!r}")
+        return _Method(self, name, internals.method_options(method))
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is Handle and other._of_actor is self._of_actor
+
+    def __hash__(self) -> int:
+        return self._of_actor.number
+
+    def __repr__(self) -> str:
+        return f"Actor({self._of_actor.label})"
+
+    def _for_receiver(self) -> Callable[[Worker], Any]:
+        return partial(Handle, self._of_actor, self._lifeline)
+
+
+@dataclass(frozen=True)
+class _Method:
+    _handle: Handle
+    _name: str
+    _options: Mapping[str, Any]
+
+    def options(self, **options: Any) -> _Method:
+        return _Method(self._handle, self._name, {**self._options, **checked_options(options)})
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._handle._of_actor.submit(self._handle, self._name, args, kwargs, checked_options(self._options))
+
+    def bind(self, *args: Any, **kwargs: Any) -> NoReturn:
+        reject("ActorMethod.bind")
+
+
+class Actor:
+    def __init__(
+        self, owner: Worker, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    ) -> None:
+        self.cls, self._cluster, self._options = cls, owner.cluster, options
+        self._is_async = bool(inspect.getmembers(cls, _is_async))
+        self._calls_max = options.get("max_concurrency", ASYNC_CALLS_MAX if self._is_async else 1)
+        if self._calls_max > 1 and not self._is_async:
+            reject("an actor with threads", "leave max_concurrency out, or write the methods with async def")
+        if hasattr(cls, "__ray_shutdown__"):
+            reject("an actor's __ray_shutdown__")
+        constructor = (lambda: None) if cls.__init__ is object.__init__ else _bound(cls, "__init__")  # type: ignore[misc]
+        self._creation = Call(owner, cls.__name__, constructor, (args, kwargs), Retries(0), 0)
+        self._code = self._cluster.export(cls, _own_attributes(cls))
+        self._waiting: dict[Worker, list[Call]] = {}
+        """By caller."""
+        self._sent: list[Call] = []
+        self._mailbox: deque[Call] = deque()
+        """The sent calls that have not begun."""
+        self._running_count = 0
+        self._backoff_us: dict[Call, int] = {}
+        self._is_up = self._has_been_up = False
+        self._death: Outcome | None = None
+        self.number, self.label = next(self._cluster.numbers), self._cluster.new_label(cls.__name__)
+        restarts = Retries(options.get("max_restarts", 0))
+        self._task = self._cluster.start_process(self.label, owner, self._serve, restarts, self.die)
+        self._cluster.actors[self.label] = self
+        self.full_name = options.get("namespace", owner.namespace), options.get("name")
+        if "name" in options:
+            self._cluster.names[self.full_name] = self
+        if options.get("lifetime") != "detached":
+            owner.owned[self.die] = None
+
+    def first_handle(self, owner: Worker) -> Handle:
+        if self._options.get("lifetime") == "detached":
+            return Handle(self, None, owner)
+        end = partial(self._cluster.time.after, self._cluster.hop_us(), self.die, "its last handle was dropped")
+        return Handle(self, _Lifeline(end), owner)
+
+    # -- in the caller ------------------------------------------------------------------------------------------------
+
+    def submit(
+        self, handle: Handle, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    ) -> Any:
+        caller = self._cluster.note_use(calling_worker("a call of an actor", self._cluster))
+        limit = options.get("max_task_retries", self._options.get("max_task_retries", 0))
+        retries = Retries(limit, options.get("retry_exceptions", False))
+        call = Call(caller, name, _bound(self.cls, name), (args, kwargs), retries, options.get("num_returns", 1))
+        call.keeps_alive = handle._lifeline
+        self._waiting.setdefault(caller, []).append(call)
+        call.when_ready(partial(self._cluster.time.after, self._cluster.hop_us(), self._send, caller))
+        return call.returned()
+
+    def _send(self, caller: Worker) -> None:
+        """Sends a caller's calls in their order. Only those to an async actor may pass one that lacks an argument."""
+        still_waiting: list[Call] = []
+        for call in self._waiting.pop(caller, []):
+            if caller.death is not None:
+                call.end([])
+            elif self._death is not None:
+                call.fail(self._death)
+            elif call.missing_argument() is not None or (still_waiting and not self._is_async):
+                still_waiting.append(call)
+            elif self._is_up:
+                self._sent.append(call)
+                self._task.process.after(0, self._mailbox.append, call)
+            elif self._has_been_up and not self._options.get("max_task_retries"):
+                # Only the retries of the class make a call wait for a restart. Those of the method are spent on it.
+                backoff_us = self._backoff_us.get(call, FIRST_BACKOFF_US)
+                self._backoff_us[call] = min(2 * backoff_us, BACKOFF_US_MAX)
+                self._retry(call, backoff_us)
+            else:
+                still_waiting.append(call)
+        if still_waiting:
+            self._waiting[caller] = still_waiting
+
+    def _retry(self, call: Call, delay_us: int) -> None:
+        if call.retries.spend():
+            self._cluster.time.after(delay_us, self._send_again, call)
+        else:
+            unavailable = partial(ActorUnavailableError, f"{self.label} is restarting", None)
+            call.fail(Loss(unavailable, self._task.describe_death(is_final=True)))
+
+    def _send_again(self, call: Call) -> None:
+        self._waiting.setdefault(call.caller, []).append(call)
+        self._send(call.caller)
+
+    # -- deaths -------------------------------------------------------------------------------------------------------
+
+    def die(self, reason: str, failure: Failure | None = None) -> None:
+        """Ends the actor permanently."""
+        if self._death is not None:
+            return
+        self._death = failure or Loss(ActorDiedError, reason)
+        if self._cluster.names.get(self.full_name) is self:
+            del self._cluster.names[self.full_name]
+        self._creation.end([])
+        self._task.cancel(reason)
+        self._lose_sent_calls()
+        for caller in list(self._waiting):
+            self._send(caller)
+
+    def _lose_sent_calls(self) -> None:
+        """Each gets its own delay, because Ray sends them again in any order."""
+        lost, self._sent, self._is_up = self._sent, [], False
+        self._mailbox.clear()
+        for call in lost:
+            if self._death is None:
+                self._retry(call, self._cluster.hop_us())
+            else:
+                call.fail(self._death)
+
+    # -- in the actor's process ---------------------------------------------------------------------------------------
+
+    def _serve(self, worker: Worker) -> None:
+        process = worker.process
+        process.at_kill.append(self._lose_sent_calls)
+        self._creation.when_ready(worker.wake)
+        process.wait_until(lambda: self._creation.missing_argument() is None, None)
+        if self._is_async:
+            process.wait_until((creating := process.loop.create_task(self._create())).done, None)
+        instance = creating.result() if self._is_async else finish(self._create())
+        self._is_up, self._has_been_up, self._running_count = self._death is None, True, 0
+        for caller in list(self._waiting):
+            self._send(caller)
+        while process.wait_until(lambda: self._mailbox and self._running_count < self._calls_max, None):
+            self._running_count += 1
+            (process.loop.create_task if self._is_async else finish)(self._run(instance, self._mailbox.popleft()))
+
+    async def _create(self) -> Any:
+        """A constructor that raises is not tried again."""
+        try:
+            attributes = {"__module__": self.cls.__module__, **self._code.open()}
+            return await self._creation.invoke(type(self.cls)(self.cls.__name__, (self.cls,), attributes))
+        except NOT_AN_ERROR:
+            raise
+        except BaseException as error:
+            failure = Failure(self.label, error, in_constructor=not isinstance(error, UnsupportedEnvironment))
+            self.die("its constructor has raised", failure)
+
+    async def _run(self, instance: Any, call: Call) -> None:
+        outcomes = await call.attempt(partial(getattr, instance, call.name))
+        self._cluster.reply(call, partial(self._end_attempt, call, outcomes))
+
+    def _end_attempt(self, call: Call, outcomes: list[Outcome] | None) -> None:
+        self._running_count -= 1
+        if outcomes is None:
+            self._mailbox.append(call)
+        else:
+            self._sent.remove(call)
+            call.end(outcomes)
+
+
+def _is_async(member: object) -> bool:
+    return inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member)
+
+
+def _bound(cls: type, name: str) -> Callable[..., Any]:
+    """Returns a function with the signature that a caller sees."""
+    method: Callable[..., Any] = getattr(cls, name)
+    return (
+        method if isinstance(inspect.getattr_static(cls, name), staticmethod | classmethod) else partial(method, None)
+    )
+
+
+def _own_attributes(cls: type) -> dict[str, Any]:
+    """Returns what each process copies into a subclass: the methods, with their globals, and the class's containers."""
+    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    return {
+        name: value
+        for name, value in members.items()
+        if inspect.isfunction(value)
+        or isinstance(value, staticmethod | classmethod | property)
+        or (isinstance(value, list | dict | set) and name in vars(cls) and not name.startswith("__"))
+    }

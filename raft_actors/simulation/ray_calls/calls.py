@@ -1,0 +1,129 @@
+"""One call of a remote function, of a constructor or of a method: its options, its arguments and its attempts."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raft_actors.simulation.ray_calls.gate import reject
+from raft_actors.simulation.ray_calls.objects import Failure, Outcome, Parcel, Ref, Worker, calling_worker
+from raft_actors.simulation.tasks.process import ProcessEnded
+from raft_actors.simulation.tasks.retries import Retries
+
+T = TypeVar("T")
+
+HONOURED: Final = (
+    *("max_retries", "retry_exceptions", "num_returns", "max_restarts", "max_task_retries", "max_concurrency"),
+    *("name", "namespace", "get_if_exists", "lifetime"),
+)
+IGNORED: Final = ("num_cpus", "num_gpus", "memory", "accelerator_type", "max_calls", "enable_task_events")
+"""As if the cluster were large. So is a `scheduling_strategy` that is a word."""
+NOT_AN_ERROR: Final = (ProcessEnded, GeneratorExit)
+"""These only unwind a stack at the end of the simulation."""
+
+
+def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options that are set. Rejects all that are not listed, so also any that a later Ray adds."""
+    given = {name: value for name, value in options.items() if value not in (None, "", {}, [])}
+    for name, value in given.items():
+        is_word = isinstance(value, str)
+        is_allowed = is_word if name == "scheduling_strategy" else name in HONOURED + IGNORED
+        if not is_allowed or (name == "num_returns" and is_word):
+            reject(f"Ray's option {name}={value!r:.60}")
+    return given
+
+
+class Call:
+    """A ref among the arguments stands for its value, unless it is inside another argument."""
+
+    def __init__(
+        self,
+        caller: Worker,
+        name: str,
+        function: Callable[..., Any],
+        arguments: tuple[Sequence[Any], Mapping[str, Any]],
+        retries: Retries,
+        result_count: int,
+    ) -> None:
+        """`function` is only examined. A method comes with a placeholder for `self`."""
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            reject(f"the generator {name}", "return a list")
+        args, kwargs = arguments
+        inspect.signature(function).bind(*args, **kwargs)
+        self.caller, self.name, self.retries = caller, name, retries
+        self._keywords = list(kwargs)
+        self._arguments = [each if type(each) is Ref else Parcel(each) for each in (*args, *kwargs.values())]
+        self._refs = [Ref(caller) for _ in range(result_count)]
+        self.keeps_alive: object = None
+        """The actor ends only after its calls."""
+
+    def returned(self) -> Ref | list[Ref] | None:
+        """What `.remote()` returns."""
+        return list(self._refs) if len(self._refs) > 1 else next(iter(self._refs), None)
+
+    def missing_argument(self) -> Ref | None:
+        return next((each for each in self._arguments if isinstance(each, Ref) and each._outcome is None), None)
+
+    def when_ready(self, act: Callable[[], object]) -> None:
+        if (missing := self.missing_argument()) is None:
+            act()
+        else:
+            missing._when_ready(partial(self.when_ready, act))
+
+    def end(self, outcomes: Sequence[Outcome]) -> None:
+        """Also lets go of the values, which may hold an actor's last handle."""
+        refs, self._refs, self._arguments, self.keeps_alive = self._refs, [], [], None
+        for ref, outcome in zip(refs, outcomes, strict=False):
+            ref._end(outcome)
+
+    def fail(self, outcome: Outcome) -> None:
+        self.end([outcome] * len(self._refs))
+
+    # -- in the process that runs the call ----------------------------------------------------------------------------
+
+    async def attempt(self, find: Callable[[], Callable[..., Any]]) -> list[Outcome] | None:
+        """Runs the function that `find` returns. Returns an outcome for each ref, or None if the call is retried."""
+        count, may_retry = len(self._refs), True
+        try:
+            value = await self.invoke(find())
+            may_retry = False
+            if inspect.isgenerator(value):
+                reject(f"the generator that {self.name} returns", "return a list")
+            if count > 1 and len(value) != count:
+                raise ValueError(f"{self.name} has returned {len(value)} values, but num_returns={count}")
+            return [Parcel(each) for each in (value if count > 1 else [value] * count)]
+        except NOT_AN_ERROR:
+            raise
+        except BaseException as error:
+            return None if may_retry and self.retries.spend_on(error) else [Failure(self.name, error)] * count
+
+    async def invoke(self, function: Callable[..., Any]) -> Any:
+        worker = calling_worker()
+        values = [self._value(each, worker) for each in self._arguments]
+        split = len(values) - len(self._keywords)
+        args, kwargs = values[:split], dict(zip(self._keywords, values[split:], strict=True))
+        try:
+            value = worker.cluster.run_function(self.name, function, args, kwargs)
+            return await value if inspect.iscoroutinefunction(function) else value
+        except SystemExit:
+            if worker.process.label in worker.cluster.actors:
+                reject("sys.exit in an actor", "call os._exit for a crash, or ray.kill")
+            worker.process.os__exit(1)
+
+    @staticmethod
+    def _value(argument: Parcel | Ref, worker: Worker) -> Any:
+        if isinstance(argument, Parcel):
+            return argument.open()
+        return argument._for_receiver()(worker)._result()
+
+
+def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never awaits anything else, so that blocking and async functions share `Call.attempt`."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("only an async actor has methods that await")

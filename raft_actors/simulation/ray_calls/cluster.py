@@ -1,0 +1,277 @@
+"""The Ray of one simulation: one node, with as many processors as anybody asks for."""
+
+from __future__ import annotations
+
+import itertools
+import signal
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+from ray import ObjectRef
+from ray.actor import ActorHandle
+from ray.exceptions import ActorAlreadyExistsError, GetTimeoutError, WorkerCrashedError
+
+from raft_actors.faults.model.rules import Node
+from raft_actors.simulation.durations import RangeMs, draw_us
+from raft_actors.simulation.event_loop import BUSY_ITERATION_US
+from raft_actors.simulation.ray_calls import internals
+from raft_actors.simulation.ray_calls.actors import Actor, Handle
+from raft_actors.simulation.ray_calls.calls import Call, checked_options, finish
+from raft_actors.simulation.ray_calls.gate import reject
+from raft_actors.simulation.ray_calls.objects import Loss, Parcel, Ref, Worker, calling_worker
+from raft_actors.simulation.tasks.process import TaskProcess
+from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries
+from raft_actors.simulation.tasks.task import SimulatedTask
+from raft_actors.simulation.timeline import SECOND_US
+from raft_actors.simulation.virtual_time import VirtualTime
+
+HOP_MS: Final = (0.2, 2)
+"""How long a call or a reply is on its way."""
+FIRST_PID: Final = 2**22 + 1
+"""Above every real one."""
+PROCESSES_MAX: Final = 2000
+"""Each has a thread until the simulation ends."""
+
+
+class SimulatedRay:
+    """`add_task` takes a label and the further arguments of `SimulatedTask`, and adds that task to `tasks`."""
+
+    def __init__(
+        self,
+        time: VirtualTime,
+        seed: int,
+        restart_ms: RangeMs,
+        tasks: Mapping[Node, SimulatedTask],
+        add_task: Callable[..., SimulatedTask],
+    ) -> None:
+        self.time, self._restart_ms, self._tasks, self._add_task = time, restart_ms, tasks, add_task
+        self._rng = Random(f"{seed}/ray")
+        self.numbers = itertools.count(1)
+        self.outside: dict[int, object] = {}
+        """The things of `Simulation.outside`, by their ids."""
+        self.actors: dict[str, Actor] = {}
+        """By label."""
+        self.names: dict[tuple[str | None, str | None], Actor] = {}
+        """The living actors, by namespace and name."""
+        self.drivers: set[str] = set()
+        """The labels of the plain functions that have used Ray."""
+        self.pids: dict[int, TaskProcess] = {}
+        self._workers: dict[TaskProcess, Worker] = {}
+        self._label_counts = Counter[str]()
+        self._exported: dict[object, Parcel] = {}
+        self.run_function: Callable[..., Any] = lambda name, function, args, kwargs: function(*args, **kwargs)
+        self.on_reply: Callable[[str, str], object] = lambda callee, caller: None
+        self.on_death: Callable[[str, str], object] = lambda label, words: None
+        """Like the two above, this lets `explore` watch. It gets the deaths that the program itself has caused."""
+
+    def call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
+        """Answers a call that gate.py has diverted."""
+        if (method := _SIMULATED.get(name)) is None:
+            reject(name)
+        return method(self, self.note_use(calling_worker()), *arguments, **options)
+
+    # -- processes ----------------------------------------------------------------------------------------------------
+
+    def hop_us(self) -> int:
+        return draw_us(self._rng, HOP_MS)
+
+    def new_label(self, name: str) -> str:
+        """Returns "work-1", "work-2" and so on, but no label that is taken."""
+        name = "remote-task" if name == "task" else name.strip("<>")  # "task-1" is the first of `Simulation.task`
+        self._label_counts[name] += 1
+        label = f"{name}-{self._label_counts[name]}"
+        return self.new_label(name) if label in self._tasks else label
+
+    def worker_of(self, process: TaskProcess, namespace: str | None = None) -> Worker:
+        if (worker := self._workers.get(process)) is None:
+            worker = self._workers[process] = Worker(self, process, namespace)
+            process.at_kill.append(lambda: worker.end(self._tasks[process.label].cause_of_death))
+        return worker
+
+    def note_use(self, worker: Worker) -> Worker:
+        if self._tasks[worker.process.label].is_plain:
+            self.drivers.add(worker.process.label)
+        return worker
+
+    def disconnect(self, process: TaskProcess) -> None:
+        """A driver's tasks and actors end with its job. A worker stays, like an idle one on Ray."""
+        if process.label in self.drivers and (worker := self._workers.pop(process, None)) is not None:
+            worker.end("it was the driver")
+
+    def start_process(
+        self,
+        label: str,
+        owner: Worker,
+        main: Callable[[Worker], None],
+        retries: Retries,
+        give_up: Callable[[str], None],
+    ) -> SimulatedTask:
+        def run() -> None:
+            process = self._tasks[label].process
+            process.pid = FIRST_PID + len(self.pids)
+            self.pids[process.pid] = process
+            worker = self.worker_of(process, owner.namespace)
+            process.wait_until(None, self.hop_us() / SECOND_US)
+            main(worker)
+
+        return self._add_task(label, run, retries=retries, give_up=give_up)
+
+    def export(self, key: object, code: Any) -> Parcel:
+        """Like Ray, copies a function or a class, with its globals and its closure, at its first use."""
+        if self._label_counts.total() >= PROCESSES_MAX:
+            reject(f"a program with more than {PROCESSES_MAX:,} tasks and actors", "give it a smaller input")
+        if key not in self._exported:
+            self._exported[key] = Parcel(code)
+        return self._exported[key]
+
+    def reply(self, call: Call, deliver: Callable[[], object]) -> None:
+        """The reply takes time to leave the process, so a kill can come between a call's effects and its result."""
+        process = calling_worker().process
+        self.on_reply(process.label, call.caller.process.label)
+        process.after(self.hop_us(), lambda: process.is_alive and deliver())
+
+    def crash(self, process: TaskProcess, words: str) -> None:
+        """A death that is the program's own doing, and no fault."""
+        if process.is_alive:
+            self.on_death(process.label, words)
+            task = self._tasks[process.label]
+            task.lose_process()
+            self.time.after(draw_us(self._rng, self._restart_ms), task.restart)
+
+    def send_signal(self, process: TaskProcess, number: int) -> None:
+        if number != signal.SIGKILL:
+            reject("a signal to a task or an actor, other than SIGKILL,")
+        self.crash(process, "is killed by os.kill")
+
+    # -- Ray's functions. Each gets the calling worker, and then the arguments of its namesake. -------------------------
+
+    def _init(self, caller: Worker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
+        caller.namespace = namespace or caller.namespace
+        context = ExitStack()
+        context.callback(self._shutdown, caller)
+        return context
+
+    def _shutdown(self, caller: Worker, **ignored: Any) -> None:
+        self.disconnect(caller.process)
+
+    def _put(self, caller: Worker, value: Any, **options: Any) -> Ref:
+        checked_options(options)
+        if isinstance(value, ObjectRef):
+            raise TypeError("ray.put does not take an ObjectRef: put it into a list first")
+        return Ref(caller, Parcel(value))
+
+    def _get(self, caller: Worker, object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
+        """Raises as soon as one of the refs has failed."""
+        checked_options(options)
+        if isinstance(object_refs, ObjectRef):
+            return self._get(caller, [object_refs], timeout=timeout)[0]
+        refs = _checked_refs(object_refs, ValueError, timeout)
+
+        def failed() -> list[Ref]:
+            return [ref for ref in refs if not isinstance(ref._outcome, Parcel | None)]
+
+        if not _wait(caller, refs, lambda: all(ref._outcome for ref in refs) or failed(), timeout):
+            raise GetTimeoutError(f"ray.get has timed out after {timeout} s")
+        return [ref._result() for ref in failed() or refs]
+
+    def _wait(
+        self, caller: Worker, ray_waitables: Any, *, num_returns: int = 1, timeout: Any = None, fetch_local: bool = True
+    ) -> tuple[list[Ref], list[Ref]]:
+        if not (refs := _checked_refs(ray_waitables, TypeError, timeout)):
+            return [], []
+        if len(set(refs)) < len(refs) or not 0 < num_returns <= len(refs):
+            raise ValueError("ray.wait needs different refs, and num_returns between 1 and their number")
+        _wait(caller, refs, lambda: sum(ref._outcome is not None for ref in refs) >= num_returns, timeout)
+        ready = [ref for ref in refs if ref._outcome is not None][:num_returns]
+        return ready, [ref for ref in refs if ref not in ready]
+
+    def _kill(self, caller: Worker, actor: Any, *, no_restart: bool = True) -> None:
+        if not isinstance(actor, ActorHandle):
+            raise ValueError(f"ray.kill takes an actor's handle, and not {actor!r:.80}")
+        if type(actor) is not Handle or self.actors.get((target := actor._of_actor).label) is not target:
+            reject("ray.kill of an actor outside this simulation")
+        words = f"is killed by ray.kill in {caller.process.label}"
+        if no_restart:
+            self.on_death(target.label, words)
+            target.die(f"{caller.process.label!r} has called ray.kill")
+            caller.process.wait_until(None, 0)  # the caller may have died with the actor
+        else:
+            self.time.after(self.hop_us(), lambda: self.crash(self._tasks[target.label].process, words))
+
+    def _get_actor(self, caller: Worker, name: str, namespace: str | None = None) -> Handle:
+        caller.process.wait_until(None, self.hop_us() / SECOND_US)
+        if (actor := self.names.get((namespace or caller.namespace, name))) is None:
+            raise ValueError(f"Failed to look up actor with name {name!r}")
+        return Handle(actor, None, caller)
+
+    def _start_actor(self, caller: Worker, factory: Any, args: Any = (), kwargs: Any = None, **options: Any) -> Handle:
+        given = checked_options(options)
+        if options.get("name") == "" or (given.get("get_if_exists") and "name" not in given):
+            raise ValueError("the actor's name is empty")
+        if (actor := self.names.get((given.get("namespace", caller.namespace), given.get("name")))) is None:
+            return Actor(caller, internals.plain_class(factory), args, kwargs or {}, given).first_handle(caller)
+        if not given.get("get_if_exists"):
+            raise ActorAlreadyExistsError(f"The name {given['name']} is already taken")
+        return Handle(actor, None, caller)
+
+    def _start_task(self, caller: Worker, remote: Any, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
+        function, options = internals.function_and_options(remote, options)
+        options = checked_options(options)
+        retries = Retries(options.get("max_retries", TASK_RETRIES), options.get("retry_exceptions", False))
+        code = self.export(remote, function)
+        call = Call(caller, function.__name__, function, (args, kwargs or {}), retries, options.get("num_returns", 1))
+        label = self.new_label(function.__name__)
+
+        def run(worker: Worker) -> None:
+            while (outcomes := finish(call.attempt(code.open))) is None:
+                worker.process.wait_until(None, self.hop_us() / SECOND_US)
+            has_left: list[None] = []
+            self.reply(call, partial(has_left.append, None))
+            worker.process.wait_until(has_left.__len__, None)
+            call.end(outcomes)
+
+        def give_up(reason: str) -> None:
+            call.fail(Loss(WorkerCrashedError, reason))
+
+        def start() -> None:
+            if caller.death is None:
+                caller.owned[self.start_process(label, caller, run, retries, give_up).cancel] = None
+
+        caller.owned[lambda _: call.end([])] = None
+        call.when_ready(start)
+        return call.returned()
+
+
+_SIMULATED: Final[Mapping[str, Callable[..., Any]]] = {
+    "ray.init": SimulatedRay._init,
+    "ray.shutdown": SimulatedRay._shutdown,
+    "ray.put": SimulatedRay._put,
+    "ray.get": SimulatedRay._get,
+    "ray.wait": SimulatedRay._wait,
+    "ray.kill": SimulatedRay._kill,
+    "ray.get_actor": SimulatedRay._get_actor,
+    "ActorClass.remote": SimulatedRay._start_actor,
+    "RemoteFunction.remote": SimulatedRay._start_task,
+}
+
+
+def _checked_refs(refs: Any, error: type[Exception], timeout_s: float | None) -> list[Ref]:
+    if not isinstance(refs, list) or not all(isinstance(ref, ObjectRef) for ref in refs):
+        raise error(f"{refs!r:.80} is not a list of ObjectRefs")
+    if any(type(ref) is not Ref for ref in refs):
+        reject("a ref of a real Ray")
+    if timeout_s is not None and timeout_s < 0:
+        raise ValueError(f"timeout={timeout_s} is negative")
+    return refs
+
+
+def _wait(caller: Worker, refs: Sequence[Ref], done: Callable[[], object], timeout_s: float | None) -> bool:
+    """Even a timeout of 0 takes time, or a loop that polls would stop the clock."""
+    for ref in refs:
+        if ref._outcome is None:
+            ref._when_ready(caller.wake)
+    return caller.process.wait_until(done, None if timeout_s is None else max(timeout_s, BUSY_ITERATION_US / SECOND_US))

@@ -1,0 +1,290 @@
+"""Refs, the workers that own them, and the copies that travel between simulated processes.
+
+As on Ray, an actor ends when Python frees its last handle, and a value may hold a handle. So nothing here keeps a value
+longer than Ray would, and no reference cycle leads to one: a collection would come at another time in each run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import pickle
+import traceback
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from weakref import WeakValueDictionary
+
+import ray
+from ray import exceptions
+from ray.actor import ActorClass, ActorHandle
+from ray.cloudpickle import CloudPickler
+from ray.remote_function import RemoteFunction
+
+from raft_actors.client.redirection import reject_real_client, this_thread
+from raft_actors.cluster.caller.group import AsyncGroup, Group
+from raft_actors.kv.client import Client
+from raft_actors.simulation.client_runtime import FutureWaiters
+from raft_actors.simulation.places import Place, deepest_place
+from raft_actors.simulation.ray_calls.gate import NODE_ADDRESS, reject
+from raft_actors.simulation.tasks.process import TaskProcess, requester_of
+from raft_actors.simulation.tasks.task import copier
+
+if TYPE_CHECKING:
+    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+
+INLINE_BYTES_MAX: Final = 100 * 1024
+"""Ray sends a result of up to this size along with its ref."""
+_CLIENTS: Final = (Client, Group, AsyncGroup)
+_NOT_PICKLED: Final = (type, ActorClass, RemoteFunction, ray.ObjectRef, ActorHandle, *_CLIENTS)
+"""A class is shared because, within one process, cloudpickle would write the copy's attributes into the original."""
+
+
+class Worker:
+    """A process as Ray sees it, whether it runs a driver, a task or an actor."""
+
+    def __init__(self, cluster: SimulatedRay, process: TaskProcess, namespace: str | None) -> None:
+        self.cluster, self.process, self.namespace = cluster, process, namespace
+        self.owned: dict[Callable[[str], object], None] = {}
+        """Ends each unfinished ref, task and actor that the worker has created. It gets the reason."""
+        self.handles = WeakValueDictionary[int, Any]()
+        self.death: str | None = None
+        """Why the things that it owned have ended."""
+
+    def end(self, reason: str) -> None:
+        self.death = self.death or f"its owner {self.process.label!r} has ended: {reason}"
+        for end in list(self.owned):
+            end(self.death)
+        self.owned.clear()
+        for handle in self.handles.values():  # the stack of a killed process stays until the simulation ends
+            handle._lifeline = None
+
+    def wake(self) -> None:
+        """Lets the process check again what it waits for."""
+        self.process.after(0, lambda: None)
+
+
+def calling_worker(call: str = "a Ray call", cluster: SimulatedRay | None = None) -> Worker:
+    """`cluster` is that of the ref or the handle that the call uses."""
+    if not isinstance(process := this_thread.task, TaskProcess):
+        reject(call)
+    process.require_caller()
+    if cluster not in (None, process.ray):
+        reject(f"{call} from another simulation", "keep no ref or handle in a global or a cache")
+    return process.ray.worker_of(process)
+
+
+class StandIn:
+    """What a ref and a handle have in common."""
+
+    def _for_receiver(self) -> Callable[[Worker], Any]:
+        """Returns what gives a receiver its copy."""
+        raise NotImplementedError
+
+    def __reduce__(self) -> NoReturn:
+        reject("pickling a ref or an actor's handle", "pass it to a remote call, or give the actor a name")
+
+
+class Parcel:
+    """A value as it was when it was sent. Each `open` returns a new copy, in which arrays are read-only."""
+
+    def __init__(self, value: Any) -> None:
+        buffers: list[pickle.PickleBuffer] = []
+        pickler = _Pickler(file := io.BytesIO(), protocol=5, buffer_callback=buffers.append)
+        pickler.outside, pickler.parts = calling_worker().cluster.outside, []
+        pickler.dump(value)
+        self._data, self._buffers, self._parts = file.getvalue(), [bytes(each.raw()) for each in buffers], pickler.parts
+        self.size = len(self._data) + sum(map(len, self._buffers))
+
+    def open(self) -> Any:
+        unpickler = _Unpickler(io.BytesIO(self._data), buffers=self._buffers)
+        unpickler.parts = self._parts
+        return unpickler.load()
+
+
+class _Pickler(CloudPickler):
+    outside: dict[int, object]
+    parts: list[Callable[[Worker], Any]]
+    """For each object that is not pickled: what gives it to a receiver."""
+
+    def persistent_id(self, part: Any) -> int | None:
+        if isinstance(part, StandIn):
+            self.parts.append(part._for_receiver())
+        elif not isinstance(part, _NOT_PICKLED) and id(part) not in self.outside:
+            return None
+        elif isinstance(part, ray.ObjectRef | ActorHandle):
+            reject("a ref or an actor of a real Ray")
+        elif isinstance(part, _CLIENTS):
+            if not requester_of(part).runtime.is_simulated:
+                reject_real_client()
+            connect = copier(part)
+            self.parts.append(lambda worker: connect(worker.process))
+        else:
+            self.parts.append(lambda _: part)
+        return len(self.parts) - 1
+
+
+class _Unpickler(pickle.Unpickler):
+    parts: list[Callable[[Worker], Any]]
+
+    def persistent_load(self, number: int) -> Any:
+        return self.parts[number](calling_worker())
+
+
+def origin_of(error: BaseException) -> tuple[BaseException, Place | None] | None:
+    """If Ray's error only passes on the error of a task or of a constructor, returns that error and its line."""
+    return vars(error).get("_origin")
+
+
+class Failure:
+    """The exception of a user's function. It keeps no traceback, whose frames would keep handles alive."""
+
+    def __init__(self, name: str, error: BaseException, *, in_constructor: bool = False) -> None:
+        self._name, self._pid, self._in_constructor = name, os.getpid(), in_constructor
+        self._text = "".join(traceback.format_exception(error))
+        _, self._place = origin_of(error) or (None, deepest_place([*traceback.walk_tb(error.__traceback__)][::-1]))
+        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+            error = exceptions.TaskCancelledError()
+        try:
+            self._cause = Parcel(error.cause if isinstance(error, exceptions.RayTaskError) else error)
+        except (TypeError, pickle.PicklingError):
+            self._cause = Parcel(exceptions.RayError(self._text))
+
+    def error(self) -> BaseException:
+        try:
+            cause = self._cause.open()
+        except Exception:
+            return exceptions.UnserializableException(self._text)
+        wrapper = exceptions.RayTaskError(self._name, self._text, Exception(), self._name, self._pid, NODE_ADDRESS)
+        wrapper.cause = cause  # the constructor would pickle it
+        error: BaseException = exceptions.ActorDiedError(wrapper) if self._in_constructor else wrapper
+        error = error.as_instanceof_cause() if isinstance(error, exceptions.RayTaskError) else error
+        vars(error)["_origin"] = origin_of(cause) or (cause, self._place)
+        return error
+
+
+@dataclass(frozen=True)
+class Loss:
+    """One of Ray's own errors, for a process that has died. The reason becomes a note on the error."""
+
+    make: Callable[[], BaseException]
+    reason: str
+
+    def error(self) -> BaseException:
+        error = self.make()
+        error.add_note(self.reason)
+        return error
+
+
+Outcome: TypeAlias = Parcel | Failure | Loss
+
+
+class Ref(StandIn):
+    """Stands for an `ObjectRef`. It hashes by a serial number, so a set of refs has one order in every run."""
+
+    __class__ = property(lambda _: ray.ObjectRef)  # type: ignore[assignment]
+
+    def __init__(self, owner: Worker, put: Parcel | None = None) -> None:
+        self._number, self._owner, self._is_put = next(owner.cluster.numbers), owner, put is not None
+        self._outcome: Outcome | None = put
+        self._holders: set[Worker] = set()
+        """The workers that have got the result along with the ref, and so do not need its owner."""
+        self._waiters: dict[Callable[[], object], None] = {}
+        if put is None:
+            owner.owned[self._lose] = None
+
+    def hex(self) -> str:
+        return f"{self._number:056x}"
+
+    def future(self) -> Future[Any]:
+        process = calling_worker("ObjectRef.future", self._owner.cluster).process
+        future = _RefFuture(process)
+        self._when_ready(partial(process.after, 0, future.settle, self))
+        return future
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return asyncio.wrap_future(self.future()).__await__()
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if not name.startswith("_") and hasattr(ray.ObjectRef, name):
+            reject(f"ObjectRef.{name}")
+        raise AttributeError(f"'ray.ObjectRef' object has no attribute {name!r}")
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def __repr__(self) -> str:
+        return f"ObjectRef({self._number:016x})"
+
+    @property
+    def _is_inline(self) -> bool:
+        is_large = isinstance(self._outcome, Parcel) and self._outcome.size > INLINE_BYTES_MAX
+        return self._outcome is not None and not self._is_put and not is_large
+
+    def _for_receiver(self) -> Callable[[Worker], Any]:
+        return self._held_by if self._is_inline else lambda _: self
+
+    def _held_by(self, worker: Worker) -> Ref:
+        self._holders.add(worker)
+        return self
+
+    def _end(self, outcome: Outcome) -> None:
+        self._outcome = self._outcome or outcome
+        self._owner.owned.pop(self._lose, None)
+        waiters, self._waiters = self._waiters, {}
+        for waiter in waiters:
+            waiter()
+
+    def _lose(self, reason: str) -> None:
+        self._end(self._loss(reason))
+
+    def _loss(self, reason: str) -> Loss:
+        return Loss(partial(exceptions.OwnerDiedError, self.hex(), None, ""), reason)
+
+    def _when_ready(self, act: Callable[[], object]) -> None:
+        if self._outcome is None:
+            self._waiters[act] = None
+        else:
+            act()
+
+    def _result(self) -> Any:
+        """Returns a copy of the value, or raises what `ray.get` raises."""
+        worker = calling_worker("a ref", self._owner.cluster)
+        if self._owner.death is not None and worker not in self._holders:
+            raise self._loss(self._owner.death).error()
+        assert self._outcome is not None, "the caller has waited"
+        if not isinstance(self._outcome, Parcel):
+            raise self._outcome.error()
+        if isinstance(value := self._outcome.open(), exceptions.RayError):  # Ray takes it for the task's own failure
+            raise self._outcome.open()
+        return value
+
+
+class _RefFuture(Future[Any]):
+    """Waits in virtual time."""
+
+    def __init__(self, process: TaskProcess) -> None:
+        super().__init__()
+        self._process, self._number = process, next(process.ray.numbers)
+        self._waiters = FutureWaiters(process)
+
+    def __hash__(self) -> int:
+        return self._number
+
+    def settle(self, ref: Ref) -> None:
+        if self.set_running_or_notify_cancel():
+            try:
+                self.set_result(ref._result())
+            except Exception as error:
+                self.set_exception(error.with_traceback(None))
+
+    def result(self, timeout: float | None = None) -> Any:
+        self._process.wait_until(self.done, timeout)
+        return super().result(0)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self._process.wait_until(self.done, timeout)
+        return super().exception(0)
