@@ -431,7 +431,7 @@ class TestRuns:
             (lambda sim: task_after_heal(sim, lambda store: store.put("a", 2)), {}, "no task calls it before heal"),
             (lambda sim: task_after_heal(sim, lambda store: store.lock("a").acquire()), {}, "no task calls it before"),
             (
-                lambda sim: sim.task(time.sleep, 9) and task_after_heal(sim, lambda s: s.delete("a")),
+                lambda sim: sim.task(time.sleep, 1) and task_after_heal(sim, lambda s: s.delete("a")),
                 {},
                 "no task calls",
             ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,9 @@ from typing import Any
 import pytest
 
 import raft_actors
-from raft_actors.simulation.explore import shrinking
+from raft_actors.simulation.explore import shrinking, story
 from raft_actors.simulation.explore.report import _in_words
+from raft_actors.simulation.explore.trial import Trial
 from tests.support.repository.blocks import DOCS, README, TOUR, blocks, each_block
 
 pytestmark = pytest.mark.long
@@ -71,6 +73,20 @@ def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) ->
     """Which faults remain, and whether the page's seed still fails, changes with the timing of any message."""
     faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
     assert "\n  ".join(["The faults:", *map(_in_words, faults)]) in output
+
+
+@pytest.mark.parametrize(
+    ("code", "output"),
+    [(f"{WRONG_FUNCTIONS}\n\n{TESTS}", LOG_FAILURE), (WRONG_WORKER, WORKER_FAILURE)],
+    ids=["log", "worker"],
+)
+def test_the_pages_faults_give_the_story_that_it_shows(code: str, output: str) -> None:
+    module: dict[str, Any] = {"__name__": "test_log"}
+    exec(compile(code, re.findall(r"test_\w+\.py", output)[0], "exec"), module)
+    faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
+    scenario = module[output.split()[-1].removesuffix("(sim)")]
+    _, steps = story.run_with_story(Trial(scenario=scenario, seed=0, options={}, faults=faults), None)
+    assert re.sub(r"[\d. ]+", " ", story.text_of(steps)) in re.sub(r"[\d. ]+", " ", output), "apart from the numbers"
 
 
 def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
