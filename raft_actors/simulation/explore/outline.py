@@ -22,9 +22,13 @@ class Outline:
     length_s: float = 0.0
     members: int = 0
     clients: list[str] = field(default_factory=list)
-    """The labels, with those of the tasks."""
+    """The labels, with those of the tasks. Ray's tasks and actors count only if they have called the store."""
     tasks: list[str] = field(default_factory=list)
+    drivers: set[str] = field(default_factory=set)
+    """The tasks that are never killed."""
     writes: list[Write] = field(default_factory=list)
+    replies: list[Write] = field(default_factory=list)
+    """When a remote call has ended in its task or actor."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -46,6 +50,8 @@ class _Watcher:
         sim._recorder.on_client_call = self._note_call
         sim._recorder.on_operation_end = self._note_operation
         sim._time.on_process_start = self._note_start
+        sim._ray.on_reply = self._note_reply
+        self._callers: set[str] = set()
 
     @property
     def _elapsed_us(self) -> int:
@@ -54,6 +60,12 @@ class _Watcher:
     def _note_start(self, task: str) -> None:
         if not self._is_done:  # a pause at the very microsecond would not yet find the task
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, task))
+
+    def _note_reply(self, callee: str, caller: str) -> None:
+        if not self._is_done:  # a Ray program need not call the store
+            self._outline.has_calls = True
+            self._outline.replies.append(Write(self._elapsed_us, callee))
+            self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, caller))
 
     def _note_operation(self, row: Row) -> None:
         """A task that is paused while an answer is on its way stalls between that call and its next line."""
@@ -67,6 +79,7 @@ class _Watcher:
         self._outline.has_task_writes |= is_task and method == "submit"
         if self._is_done:
             return
+        self._callers.add(client)
         self._outline.has_task_calls |= is_task
         self._outline.has_calls = True
         if method == "submit":
@@ -81,7 +94,9 @@ class _Watcher:
         sim, outline = self._sim, self._outline
         outline.length_s = sim.now_s - self._began_us / 1e6
         outline.members = len(sim._world.members)
-        outline.clients = list(sim._recorder.clients)
+        silent = {label for label, task in sim._tasks.items() if task.is_remote} - self._callers
+        outline.clients = [label for label in sim._recorder.clients if label not in silent]
+        outline.drivers = sim._ray.drivers  # a task may turn out to be one after `heal`
         outline.tasks = list(map(str, sim._tasks))
         outline.has_begun_task = any(task.has_begun for task in sim._tasks.values())
 

@@ -9,12 +9,15 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, Final
 
+from ray.exceptions import RayError
+
 from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.kv.errors import LeaseEnded, NotHeld
 from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
+from raft_actors.simulation.tasks.retries import USED_UP
 
 FAULTS_SHOWN_MAX: Final = 4
 ERROR_LINES_MAX: Final = 2
@@ -59,7 +62,7 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, story: str,
         headline = "the scenario fails without any fault"
     paragraphs = [headline, _what_failed(result)]
     if faults:
-        lines = [f"  {_in_words(each)}" for each in faults[:FAULTS_SHOWN_MAX]]
+        lines = [f"  {_as_it_went(each, result)}" for each in faults[:FAULTS_SHOWN_MAX]]
         if len(faults) > FAULTS_SHOWN_MAX:
             lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
         if any(map(_hits_task, faults)):
@@ -89,6 +92,8 @@ def _what_failed(result: TrialResult) -> str:
     is_only_the_member = isinstance(error, PeerFailed) and stopped is not None
     if not is_only_the_member:
         lines += _error_lines(error)
+    if isinstance(error, RayError):  # its first note says which process has died, and why
+        lines += getattr(error, "__notes__", [])[:1]
     if place is not None:
         source = linecache.getline(place.file, place.line).strip()
         where = f"  in {place.function} ({os.path.basename(place.file)}:{place.line})"
@@ -115,6 +120,13 @@ def _hits_task(entry: Entry) -> bool:
     """The lists name the members by their roles, and a plain client has no process to hit."""
     call = NamedEntry.of(entry)
     return call.method in ("kill", "pause") and call.arguments[0] not in ROLES
+
+
+def _as_it_went(entry: Entry, result: TrialResult) -> str:
+    """A task or an actor without retries does not restart."""
+    task = result.sim._tasks.get(NamedEntry.of(entry).arguments[0]) if _hits_task(entry) else None
+    has_stayed_dead = task is not None and task.cause_of_death.endswith(USED_UP)
+    return _in_words(entry).replace("and restarts", "and runs out of retries") if has_stayed_dead else _in_words(entry)
 
 
 def _in_words(entry: Entry) -> str:

@@ -38,7 +38,7 @@ def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
     Runs with stalls are cheap, so they come early. The last runs are all random, since there are few calls to aim at.
     """
     random, aimed = random_trials(calm, outline), _aimed_trials(calm, outline)
-    has_races = outline.stall_points and len(outline.clients) > 1
+    has_races = outline.stall_points and len({*outline.clients, *outline.tasks}) > 1
     stalled = [_stalled_trials(calm, outline)] * 2 if has_races else []
     return map(next, itertools.cycle([random, aimed, *stalled] * 50 + [random, aimed] * 50 + [random] * 100))
 
@@ -52,13 +52,15 @@ def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
 
 def _aimed_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
     partitioned = outline.members if outline.has_stale_reads else 0
-    aims = draw_aimed(Random(f"{calm.seed}/aims"), outline.writes, outline.tasks, partitioned)
+    aims = draw_aimed(
+        Random(f"{calm.seed}/aims"), outline.writes, outline.tasks, partitioned, outline.drivers, outline.replies
+    )
     for number in itertools.count(1):
         if number % LONG_EVERY and (fault := next(aims, None)) is not None:
             yield replace(calm, faults=[fault])
         else:
             rng = Random(f"{(seed := calm.seed + RUNS_MAX + 1 - number)}/faults")
-            faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s)
+            faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s, outline.drivers)
             yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
 
 

@@ -6,7 +6,7 @@ import inspect
 import logging
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
@@ -70,7 +70,9 @@ def explore(
 
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", and in
-        "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`.
+        "faults" how many of each kind took effect. "out_of_retries" counts the runs that Ray's error has ended,
+        because a kill left a task or an actor no retry. Such a run is no failure, but has not reached the checks. For
+        example, `{"runs": 400, "faults": {"kill": 143, ...}, "out_of_retries": 0}`.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -78,7 +80,8 @@ def explore(
         ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
             nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
-            store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task.
+            store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
+            a Ray call is outside a task, or is not simulated. Or each run that hit a task ran out of retries.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -108,14 +111,27 @@ def _search(
             recorded, steps = run_with_story(calm, record_dir)
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
-    effective = Counter[str]()
+    effective, out_of_retries, has_hit_a_task = Counter[str](), 0, False
     for number, trial in enumerate(islice(trials(replace(calm, calm_s=first.ended_s), outline), runs), 1):
         show(f"searching: run {number} of {runs}")
         result = trial.run()
         if result.error is not None:
             raise _counterexample(result, number, first, outline.length_s, record_dir, show)
-        effective.update(row["kind"] for row in result.sim.faults.faults() if row["params"]["took_effect"])
-    return {"runs": runs, "faults": dict(effective.most_common())}
+        rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"]]
+        effective.update(row["kind"] for row in rows)
+        out_of_retries += result.is_out_of_retries
+        has_hit_a_task |= not result.is_out_of_retries and any(_has_hit_a_task(row, result) for row in rows)
+    if out_of_retries and not has_hit_a_task:
+        raise ConfigError(
+            f"each of the {out_of_retries} runs that killed or paused a task has ended because a kill used up its "
+            "retries, so no such run reached the checks: set max_retries, or max_restarts and max_task_retries, or "
+            "catch Ray's error in the program"
+        )
+    return {"runs": runs, "faults": dict(effective.most_common()), "out_of_retries": out_of_retries}
+
+
+def _has_hit_a_task(fault: Mapping[str, Any], result: TrialResult) -> bool:
+    return fault["kind"] in ("kill", "pause") and fault["target"] in result.sim._tasks
 
 
 def _check_arguments(scenario: object, runs: object, seed: object) -> None:

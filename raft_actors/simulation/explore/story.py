@@ -55,6 +55,7 @@ class _FaultNotes:
 
     def schedule(self, faults: Sequence[Entry]) -> None:
         self._sim._time.on_process_start = self._note_start
+        self._sim._ray.on_death = self._note_death
         for entry in faults:
             self._sim._injector.on_heal = self._note_heal
             self._sim._time.after(round(entry[0] * SECOND_US), self._note_fault, entry)
@@ -66,6 +67,9 @@ class _FaultNotes:
         if task in self._started:
             self._note("starts again", task)
         self._started.add(task)
+
+    def _note_death(self, task: str, what: str) -> None:
+        self._note(what, task, self._sim._tasks[task].process.waiting_place())
 
     def _note_heal(self) -> None:
         if not self._is_healed:

@@ -15,7 +15,9 @@ from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.ray_calls import gate
+from raft_actors.simulation.ray_calls.objects import origin_of
 from raft_actors.simulation.simulation import Simulation, simulate
+from raft_actors.simulation.tasks.retries import USED_UP
 
 Scenario: TypeAlias = Callable[[Simulation[Any]], object]
 
@@ -89,7 +91,10 @@ class Trial:
             error = failure
         if (misuse := sim._time.misuse) is not None:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
-        return TrialResult(self, sim, ended_s, error, None if error is None else member_failure(sim._world))
+        stopped = None if error is None else member_failure(sim._world)
+        if error is not None and stopped is None and _has_used_up_retries(error):
+            return TrialResult(self, sim, ended_s, None, None, is_out_of_retries=True)
+        return TrialResult(self, sim, ended_s, error, stopped)
 
 
 class TrialResult(NamedTuple):
@@ -104,13 +109,15 @@ class TrialResult(NamedTuple):
     member_failure: PeerFailed | None
     has_drawn: bool = False
     """Whether the run has used the module `random`."""
+    is_out_of_retries: bool = False
+    """Whether the run has ended with Ray's error for a kill that left no retry. That is neither a pass nor a bug."""
 
     @property
     def symptom(self) -> Symptom | None:
         if self.error is None:
             return None
-        error = first_of(self.error)
-        return Symptom(type(error), _deepest_place(error), self.member_failure is not None)
+        error, place = _origin(self.error)
+        return Symptom(type(error), place, self.member_failure is not None)
 
 
 def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
@@ -122,8 +129,21 @@ def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
 
 
 def first_of(error: BaseException) -> BaseException:
-    """Returns the error itself, or the first error in a task group's."""
-    return first_of(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+    """Returns the error itself, or the first error in a task group's, or that of the remote call behind Ray's."""
+    return _origin(error)[0]
+
+
+def _origin(error: BaseException) -> tuple[BaseException, Place | None]:
+    if (remote := origin_of(error)) is not None:
+        cause, place = remote
+        return first_of(cause), place or _deepest_place(error)
+    return _origin(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else (error, _deepest_place(error))
+
+
+def _has_used_up_retries(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_has_used_up_retries, error.exceptions))
+    return any(note.endswith(USED_UP) for note in getattr(first_of(error), "__notes__", ()))
 
 
 def _deepest_place(error: BaseException) -> Place | None:

@@ -15,7 +15,7 @@ import itertools
 import re
 import threading
 import types
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -111,6 +111,7 @@ class StepLog:
     def noting_calls(self) -> Iterator[None]:
         """After the block, the log stays as it is: what the end of a simulation does is no part of the scenario."""
         methods = [(kind, *each) for kind in _with_subclasses(*CLIENTS, *HANDLES) for each in _public_methods(kind)]
+        self._sim._ray.run_function = self._follow_remote_call
         with _wrapping, ExitStack() as undo:
             for kind, name, method in methods:
                 undo.callback(*((setattr, kind, name, method) if name in vars(kind) else (delattr, kind, name)))
@@ -145,6 +146,19 @@ class StepLog:
             return (self.follow_async if inspect.iscoroutinefunction(method) else self.follow)(step, call)
 
         return wrapper
+
+    def _follow_remote_call(self, who: str, name: str, function: Any, args: Any, options: dict[str, Any]) -> Any:
+        """Notes each attempt of a remote function, a constructor or a method, at the line that defines it."""
+        code = getattr(inspect.unwrap(function.__init__ if isinstance(function, type) else function), "__code__", None)
+        place = code and Place(code.co_filename, code.co_firstlineno, name)
+        step = Step(who, place, self._describe_function(name, args, options), shows_none=False)
+        call = functools.partial(function, *args, **options)
+        if inspect.iscoroutinefunction(function):
+            return self.follow_async(step, call)
+        with self._following(step):
+            result = call()
+        self._end(step, None if isinstance(function, type) else result)
+        return result
 
     def follow(self, step: Step, call: Callable[[], Any]) -> Any:
         with self._following(step):
@@ -210,7 +224,9 @@ class StepLog:
             cause = f" after {args[0].__name__}" if args and args[0] else ""  # the exception that leaves a block
             text = SPECIAL_METHODS[name].format(handle or "the client") + cause
             return Text(text, text)
-        method = f"{handle}.{name}" if handle else name.strip("_")
+        return self._describe_function(f"{handle}.{name}" if handle else name.strip("_"), args, options)
+
+    def _describe_function(self, method: str, args: Iterable[Any], options: dict[str, Any]) -> Text:
         values = [("", self._describe(each)) for each in args]
         values += [(f"{key}=", self._describe(each)) for key, each in options.items()]
         return Text(*(f"{method}({', '.join(key + text[form] for key, text in values)})" for form in (0, 1)))

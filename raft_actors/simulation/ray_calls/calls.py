@@ -105,7 +105,7 @@ class Call:
         split = len(values) - len(self._keywords)
         args, kwargs = values[:split], dict(zip(self._keywords, values[split:], strict=True))
         try:
-            value = worker.cluster.run_function(self.name, function, args, kwargs)
+            value = worker.cluster.run_function(worker.process.label, self.name, function, args, kwargs)
             return await value if inspect.iscoroutinefunction(function) else value
         except SystemExit:
             if worker.process.label in worker.cluster.actors:

@@ -63,7 +63,7 @@ class SimulatedRay:
         self._workers: dict[TaskProcess, Worker] = {}
         self._label_counts = Counter[str]()
         self._exported: dict[object, Parcel] = {}
-        self.run_function: Callable[..., Any] = lambda name, function, args, kwargs: function(*args, **kwargs)
+        self.run_function: Callable[..., Any] = lambda label, name, code, args, kwargs: code(*args, **kwargs)
         self.on_reply: Callable[[str, str], object] = lambda callee, caller: None
         self.on_death: Callable[[str, str], object] = lambda label, words: None
         """Like the two above, this lets `explore` watch. It gets the deaths that the program itself has caused."""
@@ -147,10 +147,11 @@ class SimulatedRay:
             reject("a signal to a task or an actor, other than SIGKILL,")
         self.crash(process, "is killed by os.kill")
 
-    # -- Ray's functions. Each gets the calling worker, and then the arguments of its namesake. -------------------------
+    # -- Ray's functions. Each gets the calling worker, and then the arguments of its namesake. ------------------------
 
     def _init(self, caller: Worker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
-        caller.namespace = namespace or caller.namespace
+        if namespace is not None and caller.process.label in self.drivers:
+            caller.namespace = namespace
         context = ExitStack()
         context.callback(self._shutdown, caller)
         return context

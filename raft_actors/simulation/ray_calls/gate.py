@@ -15,6 +15,7 @@ thread that a task has started may outlive its simulation. In all other threads,
 from __future__ import annotations
 
 import inspect
+import re
 import socket
 import threading
 import traceback
@@ -42,6 +43,7 @@ NODE_ADDRESS: Final = "127.0.0.1"
 NEAR_FRAMES: Final = 6
 """Enough to reach the caller of a function that Ray has wrapped several times."""
 
+_NO_LIBRARY: Final = re.compile(r"\._|<locals>|\.remote$")
 _lock: Final = threading.Lock()
 _TRAMPOLINE: Final = """
 def enclosing({cells}):
@@ -93,7 +95,7 @@ def _calling_library() -> str | None:
     """Returns the outermost public function of Ray among the callers, such as "ray.data.read_api.range"."""
     callers = takewhile(lambda name: not name.startswith("raft_actors."), _callers())
     of_ray = [name.removesuffix(".__init__") for name in callers if name.startswith("ray.")]
-    return next((name for name in reversed(of_ray) if "._" not in name and "<locals>" not in name), None)
+    return next((name for name in reversed(of_ray) if not _NO_LIBRARY.search(name)), None)
 
 
 # -- what the diverted functions do in a simulation's threads ----------------------------------------------------------

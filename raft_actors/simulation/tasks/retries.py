@@ -30,9 +30,3 @@ class Retries:
     def spend_on(self, error: BaseException) -> bool:
         kinds = Exception if self.exceptions is True else tuple(self.exceptions or ())
         return isinstance(error, kinds) and not isinstance(error, UnsupportedEnvironment) and self.spend()
-
-
-def has_used_up_retries(error: BaseException) -> bool:
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(has_used_up_retries, error.exceptions))
-    return any(note.endswith(USED_UP) for note in getattr(error, "__notes__", ()))
