@@ -19,7 +19,7 @@ from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.explore.report import effect_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
-from raft_actors.simulation.explore.user_calls import Moment, Step, StepLog, Text
+from raft_actors.simulation.explore.user_calls import Moment, StoryStep, StepLog, Text
 from raft_actors.simulation.places import Place
 from raft_actors.simulation.simulation import Simulation
 from raft_actors.simulation.timeline import SECOND_US
@@ -31,7 +31,7 @@ LONG_CALL_S: Final = 0.05
 COLUMNS: Final = ("began_s", "ended_s", "kind", "who", "file", "line", "what", "result", "error")
 
 
-def run_with_story(trial: Trial, record_dir: str | None) -> tuple[TrialResult, list[Step]]:
+def run_with_story(trial: Trial, record_dir: str | None) -> tuple[TrialResult, list[StoryStep]]:
     logs: list[StepLog] = []
 
     def observed(sim: Simulation[Any]) -> object:
@@ -60,7 +60,7 @@ class _FaultNotes:
             self._sim._time.after(round(entry[0] * SECOND_US), self._note_fault, entry)
 
     def _note(self, what: str, task: str | None = None, place: Place | None = None) -> None:
-        self._log.begin(Step(task, place, Text(what, what), is_fault=True))
+        self._log.begin(StoryStep(task, place, Text(what, what), is_fault=True))
 
     def _note_start(self, task: str) -> None:
         if task in self._started:
@@ -97,7 +97,7 @@ class _FaultNotes:
             self._note(what, task)
 
 
-def frame_of(steps: Sequence[Step]) -> Any:
+def frame_of(steps: Sequence[StoryStep]) -> Any:
     """Returns `Counterexample.story`, or None without pandas."""
     try:
         import pandas as pd  # noqa: PLC0415 - it is an extra
@@ -123,7 +123,7 @@ class _Line(NamedTuple):
     """Whether it tells of a fault, or of a call that never returns. A long story keeps the lines around those."""
 
 
-def text_of(steps: Sequence[Step]) -> str:
+def text_of(steps: Sequence[StoryStep]) -> str:
     """Returns the story's paragraph of the message."""
     faults = [step.began for step in steps if step.is_fault]
     lines = sorted(line for step in steps for line in _lines_of(step, faults))
@@ -142,7 +142,7 @@ def text_of(steps: Sequence[Step]) -> str:
     return "\n".join([f"What happened{cut}:", *texts]) if lines else ""
 
 
-def _lines_of(step: Step, faults: Sequence[Moment]) -> Iterator[_Line]:
+def _lines_of(step: StoryStep, faults: Sequence[Moment]) -> Iterator[_Line]:
     """A call stands where it returns, since only then has it taken effect for certain."""
     where = "" if step.place is None else f"{os.path.basename(step.place.file)}:{step.place.line}"
     line, call = _Line(step.began, step.who or "", where, "", is_anchor=False), step.what.short

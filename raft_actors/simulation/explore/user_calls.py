@@ -73,7 +73,7 @@ class Moment(NamedTuple):
 
 
 @dataclass(slots=True)
-class Step:
+class StoryStep:
     """A call, or something that a fault has done."""
 
     who: str | None
@@ -98,10 +98,10 @@ class StepLog:
         self._is_open = True
         self._names = WeakKeyDictionary[object, str]()
         """By handle: the call that made it."""
-        self._futures: dict[Future[Any], Step] = {}
-        self.steps: dict[int, Step] = {}
+        self._futures: dict[Future[Any], StoryStep] = {}
+        self.steps: dict[int, StoryStep] = {}
 
-    def begin(self, step: Step) -> None:
+    def begin(self, step: StoryStep) -> None:
         self._end_futures()
         if self._is_open:
             step.began = self._now()
@@ -139,14 +139,14 @@ class StepLog:
             if records.recorder is not self._sim._recorder:
                 return call()
             what = self._describe_call(receiver, name, args, options)
-            step = Step(records.label, deepest_place(stack), what, shows_none=shows_none and "exit__" not in name)
+            step = StoryStep(records.label, deepest_place(stack), what, shows_none=shows_none and "exit__" not in name)
             if name == "__await__":
                 return self.follow_async(step, types.coroutine(lambda: (yield from call()))).__await__()
             return (self.follow_async if inspect.iscoroutinefunction(method) else self.follow)(step, call)
 
         return wrapper
 
-    def follow(self, step: Step, call: Callable[[], Any]) -> Any:
+    def follow(self, step: StoryStep, call: Callable[[], Any]) -> Any:
         with self._following(step):
             result = call()
         if isinstance(result, Future):
@@ -159,14 +159,14 @@ class StepLog:
             self._end(step, result)
         return result
 
-    async def follow_async(self, step: Step, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def follow_async(self, step: StoryStep, call: Callable[[], Awaitable[Any]]) -> Any:
         with self._following(step):
             result = await call()
         self._end(step, result)
         return result
 
     @contextmanager
-    def _following(self, step: Step) -> Iterator[None]:
+    def _following(self, step: StoryStep) -> Iterator[None]:
         self.begin(step)
         try:
             yield
@@ -183,7 +183,7 @@ class StepLog:
             except Exception as error:
                 self._fail(step, error)
 
-    def _end(self, step: Step, result: object) -> None:
+    def _end(self, step: StoryStep, result: object) -> None:
         if not self._is_open:
             return
         step.ended = self._now()
@@ -195,7 +195,7 @@ class StepLog:
         if isinstance(result, CLIENTS + HANDLES) and step.ended.time_s == step.began.time_s:
             del self.steps[step.began.number]  # it has only made a handle, or entered its block
 
-    def _fail(self, step: Step, error: BaseException) -> None:
+    def _fail(self, step: StoryStep, error: BaseException) -> None:
         if self._is_open:
             name = type(error).__name__
             may_be_done = isinstance(error, OperationError) and error.outcome == "unknown"
@@ -238,9 +238,9 @@ class StepLog:
 class _NotedGenerator:
     """Stands for the generator of a call such as `scan_iter`, and notes a step for each item."""
 
-    def __init__(self, log: StepLog, made_by: Step, generator: Any) -> None:
+    def __init__(self, log: StepLog, made_by: StoryStep, generator: Any) -> None:
         self._log = log
-        self._step = Step(made_by.who, made_by.place, Text(*(f"next({each})" for each in made_by.what)))
+        self._step = StoryStep(made_by.who, made_by.place, Text(*(f"next({each})" for each in made_by.what)))
         self._generator = generator
 
     def __getattr__(self, name: str) -> Any:

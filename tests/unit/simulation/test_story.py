@@ -16,11 +16,10 @@ from typing import Any
 import pytest
 
 from raft_actors import Counterexample, OperationError, explore, kv
-from raft_actors.simulation.explore import shrinking, story
+from raft_actors.simulation.explore import schedule, shrinking, story
 from raft_actors.simulation.explore.report import NO_STORY
 from raft_actors.simulation.explore.trial import Trial
 from tests.support.simulation.planted_bugs import CorrectBank, Sim
-from tests.unit.simulation.test_explore import draw_always
 
 pytestmark = pytest.mark.long
 
@@ -63,7 +62,7 @@ def test_the_message_and_the_dataframe_have_each_call_and_the_line_of_a_kill(mon
         sim.faults.heal()
         assert sim.connect("bob").get("payments") == 1
 
-    draw_always(monkeypatch, (0.5, 3, "kill", "ann"))
+    monkeypatch.setattr(schedule, "draw_list", lambda *_: [(0.5, 3, "kill", "ann")])
     monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
     with pytest.raises(Counterexample) as caught:
         explore(scenario, members=1)
