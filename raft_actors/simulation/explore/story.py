@@ -19,7 +19,7 @@ from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.explore.report import effect_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
-from raft_actors.simulation.explore.user_calls import Moment, StoryStep, StepLog, Text
+from raft_actors.simulation.explore.user_calls import Moment, StepLog, StoryStep, Text
 from raft_actors.simulation.places import Place
 from raft_actors.simulation.simulation import Simulation
 from raft_actors.simulation.timeline import SECOND_US
