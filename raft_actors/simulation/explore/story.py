@@ -55,7 +55,7 @@ class _FaultNotes:
 
     def schedule(self, faults: Sequence[Entry]) -> None:
         self._sim._time.on_process_start = self._note_start
-        self._sim._ray.on_death = self._note_death
+        self._sim._ray.on_death = self._note_hit
         for entry in faults:
             self._sim._injector.on_heal = self._note_heal
             self._sim._time.after(round(entry[0] * SECOND_US), self._note_fault, entry)
@@ -68,8 +68,14 @@ class _FaultNotes:
             self._note("starts again", task)
         self._started.add(task)
 
-    def _note_death(self, task: str, what: str) -> None:
-        self._note(what, task, self._sim._tasks[task].process.waiting_place())
+    def _note_hit(self, task: str, what: str) -> None:
+        """A task or an actor that has left the user's code is shown with the function whose result it still holds."""
+        process = self._sim._tasks[task].process
+        place = process.waiting_place()
+        if place is None and self._sim._ray.unsent_replies[process]:
+            place = next(step.place for step in reversed(self._log.steps.values()) if step.is_remote and step.who == task)
+            what += ", before it has sent the result"
+        self._note(what, task, place)
 
     def _note_heal(self) -> None:
         if not self._is_healed:
@@ -86,7 +92,7 @@ class _FaultNotes:
             if not any(row["target"] == task and row["params"]["took_effect"] for row in begun):
                 return
             what = "is killed" if fault.method == "kill" else f"is paused for {fault.length_s:g} s"
-            self._note(what, task, self._sim._tasks[task].process.waiting_place())
+            self._note_hit(task, what)
             ending = "continues", task
         elif begun:
             self._note(effect_of(entry))
@@ -156,10 +162,11 @@ def _lines_of(step: StoryStep, faults: Sequence[Moment]) -> Iterator[_Line]:
         yield line._replace(what=f"{call} begins, and never returns", is_anchor=True)
     else:
         is_long = step.ended.time_s - step.began.time_s > LONG_CALL_S
-        if is_long or any(step.began < fault < step.ended for fault in faults):
+        has_steps_inside = step.is_remote and step.ended.number > step.began.number + 1
+        if is_long or has_steps_inside or any(step.began < fault < step.ended for fault in faults):
             yield line._replace(what=f"{call} begins")
         outcome = f" raises {step.error.short}" if step.error else f" -> {step.result.short}" if step.result else ""
-        yield line._replace(moment=step.ended, what=call + outcome)
+        yield line._replace(moment=step.ended, what=call + (outcome or " returns" * step.is_remote))
 
 
 def _most_telling(lines: Sequence[_Line]) -> set[int]:

@@ -80,6 +80,8 @@ class StoryStep:
     place: Place | None
     what: Text
     is_fault: bool = False
+    is_remote: bool = False
+    """Whether it is an attempt of a remote function or of an actor's method. Its own calls are further steps."""
     shows_none: bool = True
     """Whether a result of None says something, as that of `get` does."""
     began: Moment = field(default=Moment(0, 0.0))
@@ -151,7 +153,7 @@ class StepLog:
         """Notes each attempt of a remote function, a constructor or a method, at the line that defines it."""
         code = getattr(inspect.unwrap(function.__init__ if isinstance(function, type) else function), "__code__", None)
         place = code and Place(code.co_filename, code.co_firstlineno, name)
-        step = StoryStep(who, place, self._describe_function(name, args, options), shows_none=False)
+        step = StoryStep(who, place, self._describe_function(name, args, options), is_remote=True, shows_none=False)
         call = functools.partial(function, *args, **options)
         if inspect.iscoroutinefunction(function):
             return self.follow_async(step, call)

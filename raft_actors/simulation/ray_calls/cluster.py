@@ -60,6 +60,7 @@ class SimulatedRay:
         self.drivers: set[str] = set()
         """The labels of the plain functions that have used Ray."""
         self.pids: dict[int, TaskProcess] = {}
+        self.unsent_replies = Counter[TaskProcess]()
         self._workers: dict[TaskProcess, Worker] = {}
         self._label_counts = Counter[str]()
         self._exported: dict[object, Parcel] = {}
@@ -131,8 +132,15 @@ class SimulatedRay:
     def reply(self, call: Call, deliver: Callable[[], object]) -> None:
         """The reply takes time to leave the process, so a kill can come between a call's effects and its result."""
         process = calling_worker().process
+
+        def send() -> None:
+            self.unsent_replies[process] -= 1
+            if process.is_alive:  # the end of the simulation runs the events of the dead too
+                deliver()
+
         self.on_reply(process.label, call.caller.process.label)
-        process.after(self.hop_us(), lambda: process.is_alive and deliver())
+        self.unsent_replies[process] += 1
+        process.after(self.hop_us(), send)
 
     def crash(self, process: TaskProcess, words: str) -> None:
         """A death that is the program's own doing, and no fault."""

@@ -23,6 +23,7 @@ from tests.support.repository.blocks import (
     SWEEP,
     blocks,
 )
+from tests.support.simulation.examples import PRINTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -32,21 +33,6 @@ EXAMPLES = sorted(
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
 MANY_STARTS = ("outliving-the-cluster.md", "state-machine.md")
 """These pages start seven stores. In CI, test_restoring.py and test_new_code.py test what they show."""
-PRINTS = {
-    "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
-    "counter.py": "counted 6\n",
-    "crawler.py": "120 of 120 pages, counted 120 times\n",
-    "faults.py": "c1: no answer\nc1: the majority\n",
-    "jobs.py": "12 jobs were done\n",
-    "limiter.py": "6 callers were admitted, at most 2 at a time\n",
-    "ports.py": "[8000, 8001, 8002]\n8001\n",
-    "quota.py": "[True, True, True, False]\n1 free\n",
-    "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",
-    "singleton.py": "a, then b: True\n",
-    "store.py": "{'state': 'done'}\n",
-    "supervisor.py": "total: 70210 expected: 70210\nrestarted: True\n",
-    "trainers.py": "[0, 1, 2]\n[0, 1, 2] 1 meeting point\n",
-}
 
 
 @pytest.fixture(scope="module")
