@@ -63,9 +63,9 @@ def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callab
         yield Figure(name=f"{name}: faults left, median", value=median(left) if left else None, at_most=bug.faults_max)
         yield Figure(name=f"{name}: repeated in a new process", value=count_repeated(name, found), at_least=len(found))
         yield Figure(name=f"{name}: CPU time to find and shrink, mean", value=cpu_s, unit="s")
-        if name == NEEDS_STALLS:
-            yield Figure(name=f"{name}: the same, over that without stalls", value=cpu_s / without_s, at_most=0.25)
-        else:
+        ratio_max = 0.25 if name == NEEDS_STALLS else None
+        yield Figure(name=f"{name}: the same, over that without stalls", value=cpu_s / without_s, at_most=ratio_max)
+        if name != NEEDS_STALLS:
             others_s, others_without_s = others_s + cpu_s, others_without_s + without_s
         if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
             say(f"{name}, corrected: {alarm}")

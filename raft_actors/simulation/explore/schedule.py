@@ -35,12 +35,15 @@ LONG_EVERY: Final = 4
 def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
     """Yields runs without end. Of each 400, 200 are random, 100 are aimed, and 100 have stalls.
 
-    Runs with stalls are cheap, so they come early. The last runs are all random, since there are few calls to aim at.
+    The first turns have two runs with stalls, which soon cover a small scenario. More would slow the search for other
+    bugs. The last runs are all random, since a scenario has few calls to aim at.
     """
     random, aimed = random_trials(calm, outline), _aimed_trials(calm, outline)
     has_races = outline.stall_points and len(outline.clients) > 1
-    stalled = [_stalled_trials(calm, outline)] * 2 if has_races else []
-    return map(next, itertools.cycle([random, aimed, *stalled] * 50 + [random, aimed] * 50 + [random] * 100))
+    stalled = [_stalled_trials(calm, outline)] if has_races else []
+    stalled_counts = [2] * 10 + [1] * 80 + [0] * 10
+    turns = [kind for count in stalled_counts for kind in (random, aimed, *stalled * count)]
+    return map(next, itertools.cycle(turns + [random] * 100))
 
 
 def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
