@@ -60,6 +60,7 @@ nav:
       - Faults and latencies:
           - guide/simulation.md
           - guide/finding-bugs.md
+          - reference/ray-in-a-simulation.md
           - guide/fault-experiments.md
           - guide/fault-injection.md
           - guide/analysing-a-run.md

@@ -43,7 +43,7 @@ from raft_actors.simulation.event_loop import SimulatedLoop
 from raft_actors.simulation.injector import SimulatedInjector
 from raft_actors.simulation.member_failures import has_compared_states, member_failure
 from raft_actors.simulation.ray_calls import gate
-from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+from raft_actors.simulation.ray_calls.cluster import VirtualRay
 from raft_actors.simulation.recording import SimulationRecorder
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.tasks.task import SimulatedTask, plain_function, stated_retries
@@ -245,7 +245,7 @@ class Simulation(Generic[C]):
         self._recorder = recorder
         self._tasks: dict[Node, SimulatedTask] = {}
         self._task_runtimes: dict[TaskProcess, SimulatedRuntime] = {}
-        self._ray = SimulatedRay(self._time, seed, world.durations.restart_ms, self._tasks, self._add_task)
+        self._ray = VirtualRay(self._time, seed, world.durations.restart_ms, self._tasks, self._add_task)
         self._time.describe_tasks = self._describe_tasks
         self._injector = SimulatedInjector(world, self._time, recorder.now_ns, recorder.clients, self._tasks)
         self._faults = Faults(SIMULATED, self._injector, self._runtime)

@@ -37,7 +37,7 @@ PROCESSES_MAX: Final = 2000
 """Each has a thread until the simulation ends."""
 
 
-class SimulatedRay:
+class VirtualRay:
     """`add_task` takes a label and the further arguments of `SimulatedTask`, and adds that task to `tasks`."""
 
     def __init__(
@@ -256,15 +256,15 @@ class SimulatedRay:
 
 
 _SIMULATED: Final[Mapping[str, Callable[..., Any]]] = {
-    "ray.init": SimulatedRay._init,
-    "ray.shutdown": SimulatedRay._shutdown,
-    "ray.put": SimulatedRay._put,
-    "ray.get": SimulatedRay._get,
-    "ray.wait": SimulatedRay._wait,
-    "ray.kill": SimulatedRay._kill,
-    "ray.get_actor": SimulatedRay._get_actor,
-    "ActorClass.remote": SimulatedRay._start_actor,
-    "RemoteFunction.remote": SimulatedRay._start_task,
+    "ray.init": VirtualRay._init,
+    "ray.shutdown": VirtualRay._shutdown,
+    "ray.put": VirtualRay._put,
+    "ray.get": VirtualRay._get,
+    "ray.wait": VirtualRay._wait,
+    "ray.kill": VirtualRay._kill,
+    "ray.get_actor": VirtualRay._get_actor,
+    "ActorClass.remote": VirtualRay._start_actor,
+    "RemoteFunction.remote": VirtualRay._start_task,
 }
 
 

@@ -34,7 +34,7 @@ from raft_actors.simulation.tasks.process import TaskProcess, requester_of
 from raft_actors.simulation.tasks.task import copier
 
 if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+    from raft_actors.simulation.ray_calls.cluster import VirtualRay
 
 INLINE_BYTES_MAX: Final = 100 * 1024
 """Ray sends a result of up to this size along with its ref."""
@@ -46,7 +46,7 @@ _NOT_PICKLED: Final = (type, ActorClass, RemoteFunction, ray.ObjectRef, ActorHan
 class Worker:
     """A process as Ray sees it, whether it runs a driver, a task or an actor."""
 
-    def __init__(self, cluster: SimulatedRay, process: TaskProcess, namespace: str | None) -> None:
+    def __init__(self, cluster: VirtualRay, process: TaskProcess, namespace: str | None) -> None:
         self.cluster, self.process, self.namespace = cluster, process, namespace
         self.owned: dict[Callable[[str], object], None] = {}
         """Ends each unfinished ref, task and actor that the worker has created. It gets the reason."""
@@ -67,7 +67,7 @@ class Worker:
         self.process.after(0, lambda: None)
 
 
-def calling_worker(call: str = "a Ray call", cluster: SimulatedRay | None = None) -> Worker:
+def calling_worker(call: str = "a Ray call", cluster: VirtualRay | None = None) -> Worker:
     """`cluster` is that of the ref or the handle that the call uses."""
     if not isinstance(process := this_thread.task, TaskProcess):
         reject(call)

@@ -38,7 +38,7 @@ from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
 
 if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+    from raft_actors.simulation.ray_calls.cluster import VirtualRay
 
 T = TypeVar("T")
 
@@ -87,7 +87,7 @@ class TaskProcess:
         label: str,
         main: Callable[[TaskProcess], object],
         connect: Callable[..., Any],
-        ray: SimulatedRay,
+        ray: VirtualRay,
     ) -> None:
         self._time = time
         self.label = label

@@ -22,7 +22,7 @@ from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries
 from raft_actors.simulation.virtual_time import VirtualTime
 
 if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import SimulatedRay
+    from raft_actors.simulation.ray_calls.cluster import VirtualRay
 
 RETRY_US: Final = 1000
 """From an exception to the next attempt."""
@@ -65,7 +65,7 @@ class SimulatedTask:
         label: str,
         function: Callable[..., Any],
         connect: Callable[..., Any],
-        ray: SimulatedRay,
+        ray: VirtualRay,
         *,
         arguments: Sequence[Any] = (),
         retries: Retries | None = None,
