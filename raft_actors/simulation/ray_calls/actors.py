@@ -51,7 +51,7 @@ class Handle(StandIn):
         holder.handles[id(self)] = self
 
     def __getattr__(self, name: str) -> _Method:
-        if is_rays_name(name):
+        if is_rays_name(name) or isinstance(vars(ActorHandle).get(name), property):
             reject(f"an actor's {name}")
         if not inspect.isroutine(method := getattr(self._of_actor.cls, name, None)) or hasattr(object, name):
             raise AttributeError(f"'ActorHandle' object has no attribute {name!r}")

@@ -251,7 +251,7 @@ class VirtualRay:
                 caller.owned[self.start_process(label, caller, run, retries, give_up).cancel] = None
 
         caller.owned[lambda _: call.end([])] = None
-        call.when_ready(start)
+        call.when_ready(partial(self.time.after, 0, start))
         return call.returned()
 
 

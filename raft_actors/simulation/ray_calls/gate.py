@@ -3,8 +3,8 @@
 Without the gate, `work.remote()` in a task would run on the real Ray, where no fault reaches it, and where
 `kv.connect` means a real store. The gate has two layers:
 
-1. Each public function of `ray` and `ray.util` is diverted. This needs no private name. `.remote()` begins by asking
-   `ray.is_initialized`, so if a private name is missing, this layer still rejects it.
+1. Each public function of `ray` and `ray.util` is diverted. This needs no private name. `.remote()` begins by calling
+   `ray.init`, so if a private name is missing, this layer still rejects it.
 2. The private entrances to a cluster are diverted too (internals.py). They stop Ray's libraries, and real refs and
    handles.
 
@@ -103,8 +103,8 @@ def _calling_library() -> str | None:
 
 def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
     _trampoline, *callers = islice(_callers(), NEAR_FRAMES)
-    if name == "ray.is_initialized" and callers[0].startswith(("raft_actors.network.", "raft_actors.kv.")):
-        return False  # so the store's own code looks for no cluster, and a durable object works as it does without Ray
+    if name == "ray.is_initialized" and callers[0].startswith(("ray.", "raft_actors.network.", "raft_actors.kv.")):
+        return False  # so Ray's logging and our own code look for no cluster, and a durable object works as without Ray
     if next((each for each in callers if not each.startswith("ray.")), "").startswith("raft_actors.kv.durable_actors."):
         reject("a durable actor or entity", DURABLE)
     if internals.SIMULATED_CALLS.problem() is not None:
@@ -167,7 +167,7 @@ class _ClosedConnection:
         if name in internals.RELEASES:
             return getattr(self._real, name)
         # A ref's methods are compiled, so the stack does not show them.
-        reject("a connection to Ray" if _calling_library() else "await or future() of a real Ray's ObjectRef")
+        reject("a connection to Ray" if _calling_library() else "a ref of a real Ray, as in `await ref`,")
 
 
 def _divert(function: Any, instead: Callable[..., Any]) -> None:

@@ -29,7 +29,7 @@ from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = pytest.mark.long
 
-ANSWERED = {"is_initialized", "get_node_ip_address"}
+ANSWERED = {"init", "shutdown", "is_initialized", "get", "put", "wait", "kill", "get_actor", "get_node_ip_address"}
 
 
 @pytest.fixture(autouse=True)
@@ -51,8 +51,11 @@ class Entity:
         return getattr(self, attribute)
 
 
+REAL_REF = ray.ObjectRef.from_random()
+
+
 async def await_a_real_ref() -> None:
-    await ray.ObjectRef.from_random()
+    await REAL_REF
 
 
 def in_a_thread(call: Callable[[], Any]) -> Any:
@@ -75,7 +78,7 @@ def test_each_public_function_is_answered_or_rejected_by_its_name() -> None:
             with pytest.raises(UnsupportedEnvironment, match=f"^{name} is not simulated"):
                 function()
 
-    assert len(rejected) > 20
+    assert len(rejected) > 15
     in_a_task(call_each)
 
 
@@ -84,7 +87,12 @@ def test_each_public_function_is_answered_or_rejected_by_its_name() -> None:
     [
         (imported_nodes, "ray.nodes"),
         (ray.actor.exit_actor, "ray.actor.exit_actor"),
-        (lambda: asyncio.run(await_a_real_ref()), "await or future() of a real Ray's ObjectRef"),
+        (lambda: asyncio.run(await_a_real_ref()), "a ref of a real Ray, as in `await ref`"),
+        (lambda: ray.get(REAL_REF), "a ref of a real Ray"),
+        (lambda: ray.remote(lambda _: 1).remote([REAL_REF]), "a ref or an actor of a real Ray"),
+        (lambda: ray.put(1).binary(), "ObjectRef.binary"),
+        (lambda: ray.remote(type("A", (), {})).remote()._actor_id, "an actor's _actor_id"),
+        (lambda: ray.remote(concurrency_groups={"io": 1})(type("A", (), {})).remote(), "option concurrency_groups"),
         (lambda: ray.cluster_utils.Cluster(initialize_head=True), "ray.cluster_utils.Cluster"),
         (ray.util.state.list_actors, "list_actors"),
         (lambda: ray.util.state.list_actors(address="http://127.0.0.1:1"), "list_actors"),

@@ -193,7 +193,7 @@ class TestFaults:
         assert list(sim.run.ops["op"]).count("add") == 1
 
     def test_it_starts_again_however_often_and_leaves_nothing_behind(self) -> None:
-        @ray.remote(max_retries=0)
+        @ray.remote
         def worker() -> None:
             if kv.connect().counter("starts").add() <= 20:
                 sim.faults.kill("ann", 0)
