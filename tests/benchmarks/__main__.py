@@ -51,7 +51,7 @@ from tests.benchmarks.entities.comparison import (
     result_rows,
     run_entities,
 )
-from tests.benchmarks.exploring import BUGS, run_explore
+from tests.benchmarks.exploring import BUGS, EXAMPLES, run_explore
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
@@ -214,14 +214,15 @@ def causes(*, members: Sequence[int], seed: int, seeds: int, seconds: float, on_
 
 
 @main.command(cls=Question)
-@click.option("--bug", "bugs", multiple=True, type=click.Choice(list(BUGS)), help="Only this one; repeatable.")
+@click.option("--bug", "bugs", multiple=True, type=click.Choice([*BUGS, EXAMPLES]), help="Only this; repeatable.")
 @click.option("--seed", default=1000, show_default=True, help="The first seed.")
 @click.option("--seeds", default=5, show_default=True, type=click.IntRange(1))
 @click.option("--clean-runs", default=140, show_default=True, type=click.IntRange(1), help="Of each corrected program.")
 @_record_option
 def explore(bugs: Sequence[str], seed: int, seeds: int, clean_runs: int, record: Path | None) -> None:
     """How soon `explore` finds known bugs, how far it shrinks them, and its false alarms; about 20 minutes."""
-    _report("explore", list(run_explore(bugs or list(BUGS), range(seed, seed + seeds), clean_runs, _say)), record)
+    names = bugs or [*BUGS, EXAMPLES]
+    _report("explore", list(run_explore(names, range(seed, seed + seeds), clean_runs, _say)), record)
 
 
 @main.command("explain-cost", cls=Question)

@@ -23,7 +23,7 @@ from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.turns import REPOSITORY
-from tests.support.simulation import planted_bugs, published_bugs
+from tests.support.simulation import examples, planted_bugs, published_bugs
 from tests.support.simulation.planted_bugs import Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 
@@ -34,12 +34,19 @@ RANDOM_RUNS: Final = 200
 """Of the default number of runs."""
 RUNS_WITHOUT_STALLS: Final = 300
 """Likewise."""
+EXAMPLES: Final = "examples"
+"""Stands for the programs of docs/examples, among the names of the bugs."""
+EXAMPLE_RUNS: Final = 20
+"""A run of the crawler takes over a second."""
 
 
 def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
     """`clean_runs` is the number of runs of each corrected program."""
     published: list[list[float]] = []
     others_s = others_without_s = 0.0
+    if EXAMPLES in names:
+        yield from _example_figures(seeds, say)
+        names = [name for name in names if name != EXAMPLES]
     for name in names:
         bug, found, runs, cpu_s, without_s = BUGS[name], list[Counterexample](), list[float](), 0.0, 0.0
         for seed in seeds:
@@ -93,6 +100,23 @@ def _cpu_s_without_stalls(program: Program, seed: int, with_stalls_s: float) -> 
     with mock.patch.object(search, "trials", other_trials):
         _explore(program, seed=seed, runs=RUNS_WITHOUT_STALLS)
     return time.process_time() - began_s
+
+
+def _example_figures(seeds: range, say: Callable[[str], None]) -> Iterator[Figure]:
+    """The examples give their calls short timeouts, and their actors no restarts. So a search may end with a failure.
+
+    It counts if that failure needs a fault, and repeats in a new process. Without a fault, an example must print what
+    it prints on Ray. A Ray call outside the subset would raise `ConfigError`.
+    """
+    explored_count = 0
+    for name in examples.SIMULATED:
+        searches = [_explore(examples.program_of(name), seed=seed, runs=EXAMPLE_RUNS) for seed in seeds]
+        failures = [each for each in searches if each is not None]
+        for failure in failures:
+            say(f"{name}: {failure.message.splitlines()[2][:100]}, with {failure.faults}")
+        explored_count += all(each.faults for each in failures) and count_repeated(name, failures) == len(failures)
+        yield Figure(name=f"{name}: no failure in {EXAMPLE_RUNS} runs", value=searches.count(None), unit="seeds")
+    yield Figure(name="programs of docs/examples that run under explore unchanged", value=explored_count, at_least=8)
 
 
 def _deadlock(sim: Sim) -> None:
@@ -149,8 +173,10 @@ def count_repeated(name: str, failures: Sequence[Counterexample]) -> int:
 
 
 def _error_of(name: str, code: str) -> str | None:
+    scenario, machine = BUGS[name].wrong if name in BUGS else examples.program_of(name)
+    names = {"scenario": scenario, **({} if machine is None else {machine.__name__: machine})}
     try:
-        exec(code, {**vars(planted_bugs), **vars(published_bugs), "scenario": BUGS[name].wrong.scenario})
+        exec(code, {**vars(planted_bugs), **vars(published_bugs), **names})
     except Exception as error:
         return repr(error.__cause__ if isinstance(error, Counterexample) else error)
     return None

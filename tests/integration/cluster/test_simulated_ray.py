@@ -1,10 +1,11 @@
-"""A simulation beside a connected Ray leaves that Ray alone."""
+"""A simulation beside a connected Ray leaves that Ray alone, and the table of like_ray.py has Ray's outcomes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import operator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import ray
 
 from raft_actors import ConfigError, UnsupportedEnvironment, explore, simulate
 from tests.support.cluster.world import PATIENCE_S, eventually
+from tests.support.simulation.like_ray import CASES, Log
 from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster")]
@@ -77,3 +79,12 @@ def test_a_real_handle_may_be_freed_in_a_task() -> None:
         sim.gather(sim.task(held.clear))
     assert sim._time.misuse is None
     eventually(lambda: "freed" not in ray.util.list_named_actors())
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("name", CASES)
+def test_ray_gives_the_outcome_in_the_table_timing_sensitive(name: str, tmp_path: Path) -> None:
+    """Some programs sleep until Ray has surely acted, where Ray shows nothing to wait for."""
+    assert CASES[name].program(Log(tmp_path / "log")) == CASES[name].outcome

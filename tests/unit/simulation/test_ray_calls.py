@@ -84,7 +84,9 @@ class TestLikeRay:
     def test_the_reference_lists_the_subset(self) -> None:
         page = (DOCS / "reference" / "ray-in-a-simulation.md").read_text()
         listed = {
-            effect: {name for row in re.findall(rf"(?m)^\|(.*)\| {effect}", page) for name in re.findall(r"`(\w+)`", row)}
+            effect: {
+                name for row in re.findall(rf"(?m)^\|(.*)\| {effect}", page) for name in re.findall(r"`(\w+)`", row)
+            }
             for effect in ("honoured", "ignored")
         }
         assert listed == {"honoured": set(calls.HONOURED), "ignored": {*calls.IGNORED, "scheduling_strategy"}}
@@ -163,7 +165,8 @@ class TestProcesses:
         def order(seed: int) -> list[int]:
             with simulate(members=1, seed=seed) as sim:
                 seen = sim.outside([])
-                sim.gather(sim.task(lambda: ray.get([ray.remote(lambda n: seen.append(n)).remote(n) for n in range(8)])))  # noqa: PLW0108
+                note = ray.remote(lambda seen, number: seen.append(number))
+                sim.gather(sim.task(lambda: ray.get([note.remote(seen, number) for number in range(8)])))
             return seen
 
         assert order(1) == order(1) != order(2)
@@ -261,7 +264,7 @@ class TestExplore:
             return driving(ray.remote(max_retries=retries)(lambda: (kv.connect().put("a", 1), time.sleep(1))))
 
         monkeypatch.setattr(search, "trials", trials)
-        with pytest.raises(ConfigError, match="used up its retries.*set max_retries"):
+        with pytest.raises(ConfigError, match=r"used up its retries.*set max_retries"):
             explore(scenario(0), members=1)
         assert explore(scenario(1), members=1)["out_of_retries"] == 0
 

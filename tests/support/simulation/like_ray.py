@@ -1,0 +1,1129 @@
+"""Small Ray programs, each with the outcome that Ray gives. The same table runs in a simulation and on a real Ray.
+
+In a simulation, a program must give Ray's outcome. If it is outside the subset, it must be rejected instead.
+"""
+
+# The programs are written like a user's, and some mistakes in them are deliberate.
+# ruff: noqa: F841, PLW0108, RUF012, UP028
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import ray
+from ray import get as imported_get
+from ray.exceptions import RayTaskError
+from ray.util.queue import Queue
+
+from raft_actors.errors import UnsupportedEnvironment
+
+
+class Case(NamedTuple):
+    program: Callable[[Log], Any]
+    outcome: Any
+    is_simulated: bool
+
+
+CASES: dict[str, Case] = {}
+
+
+def on_ray(outcome: Any, *, is_simulated: bool = True) -> Callable[[Any], None]:
+    return lambda program: CASES.update({program.__name__: Case(program, outcome, is_simulated)})
+
+
+class Log:
+    """A file of words, which stands for the outside world."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.touch()
+
+    def add(self, word):
+        """Returns how often the word is now there."""
+        with self.path.open("a") as file:
+            file.write(f"{word}\n")
+        return self.count(str(word))
+
+    def all(self):
+        return self.path.read_text().split()
+
+    def count(self, word):
+        return self.all().count(word)
+
+    def until(self, word, count=1, limit_s=60):
+        for _ in range(limit_s * 20):
+            if self.count(word) >= count:
+                return True
+            time.sleep(0.05)
+        return False
+
+
+def attempt(function, *arguments, **options):
+    """The value, or the name of the error. A task's own error is shown as "Task:ValueError"."""
+    try:
+        return function(*arguments, **options)
+    except UnsupportedEnvironment:
+        raise
+    except Exception as error:
+        return f"Task:{type(error.cause).__name__}" if isinstance(error, RayTaskError) else type(error).__name__
+
+
+def outcome(ref, timeout=60):
+    return attempt(lambda: ray.get(ref, timeout=timeout))
+
+
+def until(is_so):
+    """Polls for a minute at most."""
+    return any(is_so() or time.sleep(0.2) for _ in range(300))
+
+
+def settled(call):
+    """Repeats a call while its actor restarts."""
+    for _ in range(300):
+        if (seen := outcome(call())) != "ActorUnavailableError":
+            return seen
+        time.sleep(0.2)
+
+
+def worker(log, **options):
+    @ray.remote
+    class Worker:
+        def __init__(self):
+            self.start_number, self.seen = log.add("born"), []
+
+        def ping(self):
+            return self.start_number
+
+        def note(self, word):
+            log.add(word)
+            self.seen.append(word)
+            return self.start_number
+
+        def notes(self):
+            return self.seen
+
+        def crash(self, times=99, after=None):
+            if after:
+                log.until(after)
+            if log.add("crash") <= times:
+                os._exit(1)
+            return self.start_number
+
+        def fail(self):
+            raise KeyError(log.add("fail"))
+
+        def leave(self):
+            ray.actor.exit_actor()
+
+    return Worker.options(**options).remote()
+
+
+def crasher(log, **options):
+    @ray.remote
+    def crash():
+        log.add("run")
+        os._exit(1)
+
+    return crash.options(**options).remote()
+
+
+def gated(log, word, value=None):
+    @ray.remote(num_cpus=0)
+    def wait_for():
+        log.until(word)
+        return value
+
+    return wait_for.remote()
+
+
+# -- tasks ------------------------------------------------------------------------------------------------------------
+
+
+@on_ray((True, "(ValueError('no', 7),)", "more", True, ["run"]))
+def raising_task(log):
+    @ray.remote
+    def work():
+        log.add("run")
+        error = ValueError("no", 7)
+        error.detail = "more"
+        raise error
+
+    try:
+        ray.get(work.remote())
+    except ValueError as error:
+        return isinstance(error, RayTaskError), repr(error.args), error.detail, "in work" in str(error), log.all()
+
+
+@on_ray(("WorkerCrashedError", 4))
+def crashed_task(log):
+    return outcome(crasher(log)), log.count("run")
+
+
+@on_ray(("Task:ValueError", 3))
+def listed_exceptions(log):
+    @ray.remote(max_retries=5, retry_exceptions=[LookupError])
+    def work():
+        raise KeyError if log.add("run") < 3 else ValueError
+
+    return outcome(work.remote()), log.count("run")
+
+
+@on_ray(("WorkerCrashedError", 2))
+def sys_exit_in_a_task(log):
+    @ray.remote(max_retries=1)
+    def work():
+        log.add("run")
+        sys.exit(0)
+
+    return outcome(work.remote()), log.count("run")
+
+
+@on_ray(["TypeError", "TypeError", "TypeError", "AttributeError", "ValueError", "ValueError"])
+def wrong_calls_fail_in_the_caller(log):
+    @ray.remote
+    def work(one):
+        return 1
+
+    actor = worker(log)
+    calls = work.remote, lambda: work.remote(threading.Lock()), lambda: actor.ping.remote(1), lambda: actor.absent
+    return [*map(attempt, calls), attempt(ray.get, 7), attempt(ray.get, (ray.put(1),))]
+
+
+@on_ray([1, 2, "Task:ValueError", "Task:ValueError"])
+def several_returns(log):
+    @ray.remote(num_returns=2)
+    def split(values):
+        return values
+
+    return [outcome(ref) for values in ((1, 2), (1, 2, 3)) for ref in split.remote(values)]
+
+
+# -- refs and copies --------------------------------------------------------------------------------------------------
+
+
+@on_ray(([5, True, 5, 5], True, "found"))
+def top_level_and_nested_refs(log):
+    @ray.remote
+    def look(top, nested, *, named):
+        return top, isinstance(nested[0], ray.ObjectRef), ray.get(nested[0]), named, nested[0]
+
+    ref = ray.put(5)
+    *seen, back = ray.get(look.remote(ref, [ref], named=ref))
+    return seen, back == ref, {ref: "found"}.get(back)
+
+
+@on_ray(
+    (
+        [[["late"], ["never", "early"]], [["late", "early"], ["never"]], [["late", "early"], ["never"]]],
+        ("ValueError", "ValueError", ([], [])),
+    )
+)
+def wait_keeps_the_order_of_its_input(log):
+    never, late, early = gated(log, "end"), gated(log, "go"), gated(log, "begin")
+    names = {never: "never", late: "late", early: "early"}
+    log.add("begin"), ray.get(early), log.add("go"), ray.get(late)
+    seen = [ray.wait([never, late, early], num_returns=n, timeout=0.3) for n in (1, 2, 3)]
+    errors = attempt(ray.wait, [early, early]), attempt(ray.wait, [early], num_returns=2), ray.wait([])
+    log.add("end")
+    return [[[names[ref] for ref in part] for part in each] for each in seen], errors
+
+
+@on_ray(("GetTimeoutError", "GetTimeoutError", 1, "done"))
+def timeout_leaves_the_task_running(log):
+    ref = gated(log, "go", "done")
+    return outcome(ref, 0), outcome(ref, 0.2), log.add("go"), outcome(ref)
+
+
+@on_ray("Task:ValueError")
+def arrays_arrive_read_only(log):
+    @ray.remote
+    def change(array):
+        array[0] = 1
+
+    return outcome(change.remote(np.zeros(3)))
+
+
+@on_ray((True, []))
+def closures_are_copied(log):
+    seen = []
+
+    @ray.remote
+    def work():
+        seen.append("task")
+        return "task" in seen
+
+    return ray.get(work.remote()), seen
+
+
+@on_ray((1, True, True))
+def imported_names_and_init(log):
+    ray.init(ignore_reinit_error=True)
+    return imported_get(ray.put(1)), ray.is_initialized(), isinstance(worker(log), ray.actor.ActorHandle)
+
+
+# -- actors -----------------------------------------------------------------------------------------------------------
+
+
+@on_ray(([1, "ActorDiedError", "ActorDiedError", "ActorDiedError"], 0))
+def dead_actor(log):
+    actor = worker(log)
+    refs = [actor.note.remote("before"), actor.crash.remote(after="go"), actor.note.remote("queued")]
+    ray.get(refs[0]), log.add("go")
+    return [*map(outcome, refs), outcome(actor.ping.remote())], log.count("queued")
+
+
+@on_ray((["ActorUnavailableError", "ActorUnavailableError"], [], 0, 2))
+def restart_without_retries(log):
+    actor = worker(log, max_restarts=1)
+    ray.get(actor.note.remote("before"))
+    refs = [actor.crash.remote(after="go"), actor.note.remote("queued")]
+    time.sleep(0.5), log.add("go")
+    return [*map(outcome, refs)], settled(actor.notes.remote), log.count("queued"), log.count("born")
+
+
+@on_ray(("ActorUnavailableError", 0))
+def call_with_one_retry_during_a_long_restart(log):
+    @ray.remote(max_restarts=1)
+    class Slow:
+        def __init__(self):
+            if log.add("born") == 2:
+                log.until("go")
+
+        def run(self, word):
+            return os._exit(1) if word == "crash" else log.add(word)
+
+    actor = Slow.remote()
+    outcome(actor.run.remote("crash")), log.until("born", 2)
+    ref = actor.run.options(max_task_retries=1).remote("call")
+    time.sleep(6), log.add("go")
+    return outcome(ref), log.count("call")
+
+
+@on_ray([["a"], ["b"]])
+def class_attributes_are_per_actor(log):
+    @ray.remote
+    class Keeper:
+        kept = []
+
+        def keep(self, word):
+            self.kept.append(word)
+            return self.kept
+
+    return [ray.get(Keeper.remote().keep.remote(word)) for word in "ab"]
+
+
+@on_ray(([2, 2, 2], ["a", "b"], 1))
+def restart_with_retries(log):
+    actor = worker(log, max_restarts=1, max_task_retries=-1)
+    ray.get(actor.note.remote("before"))
+    refs = [actor.crash.remote(1, "go"), actor.note.remote("a"), actor.note.remote("b")]
+    time.sleep(0.5), log.add("go")
+    return ray.get(refs), sorted(ray.get(actor.notes.remote())), log.count("before")
+
+
+@on_ray(("ActorUnavailableError", "ActorUnavailableError", 2))
+def queued_call_spends_its_retries(log):
+    actor = worker(log, max_restarts=5, max_task_retries=1)
+    ray.get(actor.ping.remote())
+    first = actor.crash.options(max_task_retries=0).remote(1, "go")
+    queued = actor.crash.remote(2)
+    time.sleep(0.5), log.add("go")
+    return outcome(first), outcome(queued), log.count("crash")
+
+
+@on_ray(("ActorDiedError", 2, 2))
+def restarts_run_out(log):
+    actor = worker(log, max_restarts=1, max_task_retries=-1)
+    return outcome(actor.crash.remote()), log.count("crash"), log.count("born")
+
+
+@on_ray(("ActorDiedError", "ActorDiedError", 1))
+def failing_constructor(log):
+    @ray.remote(max_restarts=2)
+    class Broken:
+        def __init__(self):
+            raise KeyError(log.add("born"))
+
+        def ping(self):
+            pass
+
+    actor = Broken.remote()
+    return outcome(actor.ping.remote()), outcome(actor.ping.remote()), log.count("born")
+
+
+@on_ray((("Task:KeyError", 1), "Task:KeyError", 4, 1))
+def error_of_a_method(log):
+    actor = worker(log, max_restarts=1, max_task_retries=2)
+    plain = outcome(actor.fail.remote()), log.count("fail")
+    return (
+        plain,
+        outcome(actor.fail.options(retry_exceptions=True).remote()),
+        log.count("fail"),
+        outcome(actor.ping.remote()),
+    )
+
+
+@on_ray((None, ["other", "first", 0, 1, 2, 3, 4]))
+def waiting_argument_holds_up_only_its_caller(log):
+    @ray.remote
+    def other(actor):
+        ray.get(actor.note.remote("other"))
+
+    actor = worker(log)
+    refs = [actor.note.remote(gated(log, "go", "first")), *(actor.note.remote(n) for n in range(5))]
+    seen = outcome(other.remote(actor), 30)
+    log.add("go"), ray.get(refs)
+    return seen, ray.get(actor.notes.remote())
+
+
+@on_ray("GetTimeoutError")
+def plain_actor_takes_no_call_while_it_waits(log):
+    @ray.remote
+    class Selfish:
+        def ask(self, me):
+            return outcome(me.ping.remote(), 1)
+
+        def ping(self):
+            return "pong"
+
+    actor = Selfish.remote()
+    return outcome(actor.ask.remote(actor))
+
+
+@on_ray(([["first"], "ActorAlreadyExistsError", "ValueError", True], "ValueError", []))
+def named_actor(log):
+    first = worker(log, name="one")
+    ray.get(first.note.remote("first"))
+    again = ray.get(worker(log, name="one", get_if_exists=True).notes.remote())
+    seen = [again, attempt(worker, log, name="one"), attempt(ray.get_actor, "two"), ray.get_actor("one") == first]
+    ray.kill(first), outcome(first.ping.remote()), time.sleep(1)
+    return seen, attempt(ray.get_actor, "one"), outcome(worker(log, name="one").notes.remote())
+
+
+@on_ray(("ActorDiedError", "ActorDiedError", 1))
+def kill(log):
+    actor = worker(log, max_restarts=-1, max_task_retries=-1)
+    ray.get(actor.ping.remote())
+    running = actor.crash.remote(after="never")
+    time.sleep(0.5), ray.kill(actor)
+    return outcome(running), outcome(actor.ping.remote()), log.count("born")
+
+
+@on_ray(("ActorDiedError", "ActorDiedError", 1), is_simulated=False)
+def exit_actor(log):
+    actor = worker(log, max_restarts=1)
+    return outcome(actor.leave.remote()), outcome(actor.ping.remote()), log.count("born")
+
+
+@on_ray([1, 3])
+def async_actor_interleaves(log):
+    class Account:
+        total = 0
+
+        async def add(self):
+            seen = self.total
+            await asyncio.sleep(0.5)
+            self.total = seen + 1
+
+        def read(self):
+            return self.total
+
+    totals = []
+    for options in ({}, {"max_concurrency": 1}):
+        actor = ray.remote(Account).options(**options).remote()
+        ray.get(actor.read.remote())
+        ray.get([actor.add.remote() for _ in range(3)])
+        totals.append(ray.get(actor.read.remote()))
+    return totals
+
+
+@on_ray([True, True], is_simulated=False)
+def threaded_actor(log):
+    @ray.remote(max_concurrency=2)
+    class Pair:
+        def meet(self):
+            log.add("here")
+            return log.until("here", 2, limit_s=3)
+
+    actor = Pair.remote()
+    return ray.get([actor.meet.remote(), actor.meet.remote()])
+
+
+# -- owners -----------------------------------------------------------------------------------------------------------
+
+
+@on_ray((1, "ValueError"))
+def last_handle_is_dropped(log):
+    actor = worker(log, name="dropped")
+    ref = actor.note.remote("queued")
+    del actor
+    done = outcome(ref)
+    del ref
+    time.sleep(2)
+    return done, attempt(lambda: ray.get_actor("dropped") and "still there")
+
+
+@on_ray(("WorkerCrashedError", ["began", "go"]))
+def child_task_dies_with_its_parent(log):
+    @ray.remote
+    def child():
+        log.add("began"), log.until("go"), log.add("ended")
+
+    @ray.remote(max_retries=0)
+    def parent():
+        ref = child.remote()
+        log.until("began")
+        os._exit(1)
+
+    seen = outcome(parent.remote())
+    time.sleep(3), log.add("go"), time.sleep(1)
+    return seen, log.all()
+
+
+@on_ray("inner")
+def finished_result_outlives_its_owner(log):
+    """Ray sends a small result along with its ref, if it is ready by then."""
+
+    @ray.remote
+    def small():
+        return "inner"
+
+    @ray.remote
+    class Owner:
+        def make(self):
+            ray.get(ref := small.remote())
+            return [ref]
+
+    owner = Owner.remote()
+    [inner] = ray.get(owner.make.remote())
+    ray.kill(owner), time.sleep(3)
+    return outcome(inner)
+
+
+# -- the edge of the subset -------------------------------------------------------------------------------------------
+
+
+@on_ray(("Task:TaskCancelledError", ["began", "finally"]), is_simulated=False)
+def cancel(log):
+    @ray.remote
+    def work():
+        try:
+            log.add("began"), log.until("never")
+        finally:
+            log.add("finally")
+
+    ref = work.remote()
+    log.until("began"), ray.cancel(ref)
+    return outcome(ref), log.all()
+
+
+@on_ray(1, is_simulated=False)
+def call_from_a_thread(log):
+    """Whatever else it does, the thread must not reach a real Ray."""
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: ray.get(ray.put(1))).result()
+
+
+@on_ray([0, 1, 2], is_simulated=False)
+def generator_task(log):
+    @ray.remote
+    def count():
+        for number in range(3):
+            yield number
+
+    return [ray.get(ref) for ref in count.remote()]
+
+
+@on_ray(("job", [1, 1]))
+def actor_pool_and_queue(log):
+    queue, pool = Queue(), ray.util.ActorPool([worker(log)])
+    queue.put("job")
+    return queue.get(), list(pool.map(lambda actor, word: actor.note.remote(word), "ab"))
+
+
+@on_ray(True, is_simulated=False)
+def placement_group(log):
+    group = ray.util.placement_group([{"CPU": 1}])
+    ready = group.wait(30)
+    ray.util.remove_placement_group(group)
+    return ready
+
+
+@on_ray(True, is_simulated=False)
+def runtime_context(log):
+    @ray.remote(max_restarts=1, max_task_retries=1)
+    class Aware:
+        def ask(self):
+            if log.add("run") == 1:
+                os._exit(1)
+            return ray.get_runtime_context().was_current_actor_reconstructed
+
+    return outcome(Aware.remote().ask.remote())
+
+
+# -- further edges ----------------------------------------------------------------------------------------------------
+
+
+@on_ray([3, 8, "Child"])
+def inherited_actor(log):
+    class Base:
+        def __init__(self, n):
+            self.n = n
+
+        def get(self):
+            return self.n
+
+    @ray.remote
+    class Child(Base):
+        def __init__(self, n, *, more=1):
+            super().__init__(n + more)
+
+        @staticmethod
+        def double(n):
+            return 2 * n
+
+        @classmethod
+        def name(cls):
+            return cls.__name__
+
+    child = Child.remote(ray.put(1), more=2)
+    return ray.get([child.get.remote(), child.double.remote(4), child.name.remote()])
+
+
+@on_ray((True, True))
+def dropped_ref_still_runs(log):
+    worker(log).note.remote("call"), ray.remote(lambda: log.add("task")).remote()
+    return log.until("call", limit_s=20), log.until("task", limit_s=20)
+
+
+@on_ray(("ActorDiedError", "Task:KeyError", "taken"))
+def failed_argument_of_an_actor(log):
+    @ray.remote
+    class Holder:
+        def __init__(self, value):
+            pass
+
+        def take(self, value):
+            return "taken"
+
+    bad, good = ray.remote(lambda: {}[0]).remote(), Holder.remote(1)
+    return outcome(Holder.remote(bad).take.remote(1)), outcome(good.take.remote(bad)), outcome(good.take.remote(1))
+
+
+@on_ray(2)
+def kill_frees_the_name_at_once(log):
+    first = worker(log, name="again")
+    ray.get(first.ping.remote()), ray.kill(first)
+    return outcome(worker(log, name="again").ping.remote())
+
+
+@on_ray("done")
+def crash_by_a_signal(log):
+    @ray.remote(max_retries=1)
+    def work():
+        if log.add("run") == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return "done"
+
+    return outcome(work.remote())
+
+
+@on_ray((True, "ActorDiedError"), is_simulated=False)
+def built_in_methods_of_an_actor(log):
+    actor = worker(log)
+    ready = attempt(lambda: ray.get(actor.__ray_ready__.remote()))
+    attempt(lambda: actor.__ray_terminate__.remote())
+    return ready, outcome(actor.ping.remote())
+
+
+@on_ray(True, is_simulated=False)
+def clean_up_when_the_handle_is_dropped(log):
+    @ray.remote
+    class Tidy:
+        def __ray_shutdown__(self):
+            log.add("tidied")
+
+        def ping(self):
+            pass
+
+    ray.get(Tidy.remote().ping.remote())
+    return log.until("tidied", limit_s=5)
+
+
+@on_ray("ValueError")
+def async_function_as_a_task(log):
+    async def work():
+        return 1
+
+    return attempt(lambda: ray.get(ray.remote(work).remote()))
+
+
+@on_ray("Task:TaskCancelledError")
+def interrupt_inside_a_task(log):
+    @ray.remote
+    def work():
+        raise KeyboardInterrupt
+
+    try:
+        return outcome(work.remote())
+    except KeyboardInterrupt:
+        return "KeyboardInterrupt"
+
+
+# -- after Ray's documentation: fault tolerance -----------------------------------------------------------------------
+
+
+@on_ray(None)
+def actor_that_exits_after_each_third_call(log):
+    @ray.remote(max_restarts=2, max_task_retries=-1)
+    class Counter:
+        count = 0
+
+        def increment(self):
+            if self.count == 3:
+                os._exit(0)
+            self.count += 1
+            return self.count
+
+    counter = Counter.remote()
+    return [outcome(counter.increment.remote()) for _ in range(11)]
+
+
+@on_ray(None)
+def detached_actor_outlives_its_creator(log):
+    @ray.remote(max_restarts=-1)
+    class Child:
+        def ping(self):
+            return "pong"
+
+    @ray.remote
+    class Parent:
+        def create(self):
+            self.owned, self.detached = Child.remote(), Child.options(name="orphan", lifetime="detached").remote()
+            ray.get([self.owned.ping.remote(), self.detached.ping.remote()])
+            return self.owned, self.detached, os.getpid()
+
+    parent = Parent.remote()
+    owned, detached, pid = ray.get(parent.create.remote())
+    os.kill(pid, signal.SIGKILL)
+    has_died = until(lambda: outcome(owned.ping.remote()) == "ActorDiedError")
+    seen = has_died, outcome(detached.ping.remote()), outcome(ray.get_actor("orphan").ping.remote())
+    ray.kill(detached)
+    return seen
+
+
+@on_ray(None)
+def objects_die_with_their_owner(log):
+    @ray.remote
+    def large():
+        return bytes(200_000)
+
+    @ray.remote
+    class Owner:
+        def create(self):
+            refs = [ray.put("small"), large.remote()]
+            ray.wait(refs, num_returns=2)
+            return [*refs, gated(log, "end")]
+
+    owner = Owner.remote()
+    refs = ray.get(owner.create.remote())
+    ray.kill(owner), time.sleep(5)
+    return [outcome(ref) for ref in refs]
+
+
+@on_ray(None)
+def kill_with_a_restart(log):
+    actor = worker(log, max_restarts=1, max_task_retries=-1)
+    ray.get(actor.ping.remote())
+    ray.kill(actor, no_restart=False), log.until("born", 2)
+    second = outcome(actor.ping.remote())
+    ray.kill(actor, no_restart=False)
+    return second, until(lambda: outcome(actor.ping.remote()) == "ActorDiedError"), log.count("born")
+
+
+@on_ray(None)
+def crashes_and_exceptions_share_a_methods_retries(log):
+    @ray.remote(max_restarts=-1)
+    class Flaky:
+        @ray.method(max_task_retries=20, retry_exceptions=[KeyError])
+        def run(self):
+            number = log.add("run")
+            if number == 2:
+                os._exit(1)
+            raise KeyError if number < 4 else ValueError
+
+    return outcome(Flaky.remote().run.remote()), log.count("run")
+
+
+@on_ray(None)
+def retry_exceptions_has_three_retries(log):
+    @ray.remote(retry_exceptions=True)
+    def flaky():
+        raise RuntimeError(log.add("run"))
+
+    return outcome(flaky.remote()), log.count("run"), outcome(flaky.options(max_retries=0).remote()), log.count("run")
+
+
+@on_ray(None)
+def constructor_gets_its_arguments_again(log):
+    @ray.remote(max_restarts=1, max_task_retries=1)
+    class Keeper:
+        def __init__(self, items, stored):
+            self.items, self.stored = items, stored
+
+        def add(self, item):
+            self.items.append(item)
+            if log.add("add") == 2:
+                os._exit(1)
+            return self.items, self.stored
+
+    stored = ray.put("stored")
+    keeper = Keeper.remote(["first"], stored)
+    return [ray.get(keeper.add.remote(item)) for item in "ab"]
+
+
+@on_ray(None)
+def crash_in_a_constructor_is_a_restart(log):
+    @ray.remote(max_restarts=1)
+    class Late:
+        def __init__(self):
+            if log.add("born") == 1:
+                os._exit(1)
+
+        def ping(self):
+            return log.count("born")
+
+    return outcome(Late.remote().ping.remote())
+
+
+@on_ray(None)
+def errors_travel_through_callers_and_arguments(log):
+    @ray.remote
+    def fail():
+        raise KeyError("deep")
+
+    @ray.remote
+    def call(function):
+        return ray.get(function())
+
+    @ray.remote
+    def take(value):
+        log.add("taken")
+
+    def crash():
+        return crasher(log, max_retries=0)
+
+    refs = call.remote(lambda: fail.remote()), call.remote(crash), take.remote(fail.remote()), take.remote(crash())
+    return [outcome(ref) for ref in refs], log.count("taken")
+
+
+@on_ray(None)
+def awkward_errors_and_results(log):
+    class Picky(Exception):
+        def __init__(self, *, code):
+            super().__init__(code)
+
+    @ray.remote
+    def fail(kind):
+        raise Picky(code=1) if kind == "picky" else ValueError(threading.Lock())
+
+    returned = ray.remote(lambda: ValueError("only a value")).remote()
+    rays_own = ray.remote(lambda: ray.exceptions.GetTimeoutError()).remote()
+    unpicklable = ray.remote(lambda: threading.Lock()).remote()
+    return (
+        outcome(fail.remote("picky")),
+        outcome(fail.remote("lock")),
+        repr(outcome(returned)),
+        outcome(rays_own),
+        outcome(unpicklable),
+    )
+
+
+@on_ray(None)
+def list_with_a_failed_ref_does_not_wait(log):
+    slow, failed = gated(log, "end"), ray.remote(lambda: {}[0]).remote()
+    seen = outcome([slow, failed], 30), len(ray.wait([failed])[0])
+    log.add("end")
+    return seen
+
+
+@on_ray(None)
+def retried_parent_starts_its_child_again(log):
+    @ray.remote(num_cpus=0)
+    def child():
+        return log.add("child")
+
+    @ray.remote
+    def parent():
+        number = ray.get(child.remote())
+        return os._exit(1) if number == 1 else number
+
+    return outcome(parent.remote())
+
+
+# -- after Ray's documentation: patterns ------------------------------------------------------------------------------
+
+
+@on_ray(None)
+def nested_tasks(log):
+    @ray.remote(num_cpus=0)
+    def total(numbers):
+        if len(numbers) <= 2:
+            return sum(numbers)
+        return sum(ray.get([total.remote(numbers[:2]), total.remote(numbers[2:])]))
+
+    return ray.get(total.remote([1, 2, 3, 4]))
+
+
+@on_ray(None)
+def limit_of_pending_calls(log):
+    actor, pending, most = worker(log), [], 0
+    for number in range(20):
+        if len(pending) >= 3:
+            _, pending = ray.wait(pending)
+        pending.append(actor.note.remote(number))
+        most = max(most, len(pending))
+    return most, ray.get(actor.notes.remote()) == list(range(20))
+
+
+@on_ray(None)
+def globals_are_copied_at_the_first_call(log):
+    scope = {"__name__": "__main__", "ray": ray, "limit": 1}
+    exec(
+        "@ray.remote\nclass Reader:\n"
+        "    def raise_limit(self):\n        global limit\n        limit += 10\n"
+        "    @staticmethod\n    def read():\n        return limit",
+        scope,
+    )
+    first = scope["Reader"].remote()
+    scope["limit"] = 2
+    second = scope["Reader"].remote()
+    first.raise_limit.remote()
+    return ray.get([first.read.remote(), second.read.remote()]), scope["limit"]
+
+
+@on_ray(None)
+def arguments_and_results_are_separate_copies(log):
+    @ray.remote
+    def compare(one, other, pair):
+        return one is other, pair[0] is pair[1], one
+
+    items = [1]
+    ref = compare.remote(items, items, (items, items))
+    items.append(2)
+    ray.get(ref)[2].append(3)
+    return ray.get(ref)
+
+
+@on_ray(None)
+def supervisor_takes_its_workers_along(log):
+    @ray.remote
+    class Supervisor:
+        def __init__(self):
+            self.worker = worker(log, name="supervised")
+
+        def ask(self):
+            return ray.get(self.worker.ping.remote())
+
+    supervisor = Supervisor.remote()
+    first = ray.get(supervisor.ask.remote())
+    del supervisor
+    return first, until(lambda: attempt(ray.get_actor, "supervised") == "ValueError")
+
+
+@on_ray(None)
+def borrowed_handle_ends_with_its_holder(log):
+    @ray.remote
+    class Holder:
+        def hold(self, actor):
+            self.actor = actor
+            return ray.get(actor.ping.remote())
+
+    holder = Holder.remote()
+    ray.get(holder.hold.remote(worker(log, name="borrowed"))), time.sleep(1)
+    while_held = outcome(ray.get_actor("borrowed").ping.remote())
+    ray.kill(holder)
+    return while_held, until(lambda: attempt(ray.get_actor, "borrowed") == "ValueError")
+
+
+@on_ray(None)
+def actor_from_a_finished_task(log):
+    actor = ray.get(ray.remote(lambda: worker(log)).remote())
+    time.sleep(2)
+    return outcome(actor.ping.remote())
+
+
+@on_ray(None)
+def namespaces(log):
+    actors = [worker(log, name="twin", namespace=namespace) for namespace in ("east", "west")]
+    ray.get(actors[0].note.remote("east"))
+    found = [ray.get(ray.get_actor("twin", namespace=namespace).notes.remote()) for namespace in ("east", "west")]
+    return found, attempt(ray.get_actor, "twin"), attempt(worker, log, get_if_exists=True)
+
+
+@on_ray(None)
+def returns_of_a_method(log):
+    @ray.remote
+    class Splitter:
+        @ray.method(num_returns=2)
+        def split(self):
+            return 1, 2
+
+    splitter = Splitter.remote()
+    whole, nothing = (splitter.split.options(num_returns=count).remote() for count in (1, 0))
+    return ray.get(splitter.split.remote()), ray.get(whole), nothing
+
+
+@on_ray(None)
+def wrong_uses_of_the_functions(log):
+    @ray.remote
+    class Empty:
+        def ping(self):
+            pass
+
+    ref, actor = ray.put(1), Empty.remote()
+    calls = [(ray.put, ref), (ray.wait, ref), (ray.kill, ref), (ray.get, [1]), (ray.get_actor, ""), (Empty.remote, 1)]
+    return [attempt(*each) for each in calls], attempt(actor.ping), attempt(ray.get, ref, timeout=-1), ray.get([])
+
+
+@on_ray(None)
+def helpers_of_ray_util(log):
+    double = ray.remote(lambda number: 2 * number)
+    completed = ray.util.as_completed([double.remote(number) for number in range(3)])
+    return sorted(completed), sorted(ray.util.map_unordered(double, range(3)))
+
+
+@on_ray(None)
+def queue_between_tasks(log):
+    @ray.remote(num_cpus=0)
+    def consume(queue):
+        return [queue.get() for _ in range(3)]
+
+    queue = Queue(maxsize=1)
+    consumed = consume.remote(queue)
+    for number in range(3):
+        queue.put(number)
+    return ray.get(consumed), attempt(queue.get, timeout=0.1)
+
+
+# -- after Ray's documentation: asyncio -------------------------------------------------------------------------------
+
+
+@on_ray(None)
+def refs_as_awaitables_and_futures(log):
+    same, failed, slow = ray.remote(lambda value: value), ray.remote(lambda: {}[0]).remote(), gated(log, "end")
+
+    async def main():
+        gathered = await asyncio.gather(same.remote(1), failed, return_exceptions=True)
+        try:
+            await asyncio.wait_for(slow, 0.2)
+        except TimeoutError:
+            log.add("end")
+        wrapped = await asyncio.wrap_future(same.remote(2).future())
+        return gathered[0], isinstance(gathered[1], KeyError), wrapped, await slow
+
+    futures = [same.remote(number).future() for number in range(3)]
+    return asyncio.run(main()), sorted(each.result() for each in concurrent.futures.as_completed(futures))
+
+
+@on_ray(None)
+def async_actor_as_a_signal(log):
+    @ray.remote
+    class Signal:
+        def __init__(self):
+            self.event, self.has_loop = asyncio.Event(), asyncio.get_running_loop() is not None
+
+        def send(self):
+            self.event.set()
+
+        async def wait(self):
+            await self.event.wait()
+            return self.has_loop
+
+    flag = Signal.remote()
+    waiting = flag.wait.remote()
+    early = outcome(waiting, 0.5)
+    flag.send.remote()
+    return early, outcome(waiting)
+
+
+@on_ray(None)
+def async_actor_begins_ready_calls_in_order(log):
+    @ray.remote
+    class Notes:
+        notes = []
+
+        async def note(self, word):
+            self.notes.append(word)
+            return self.notes
+
+    actor = Notes.remote()
+    ray.get(actor.note.remote("up"))
+    late = actor.note.remote(gated(log, "go", "late"))
+    ray.get([actor.note.remote(number) for number in range(8)]), log.add("go")
+    return ray.get(late)
+
+
+@on_ray(None)
+def async_actor_retries_its_open_calls(log):
+    @ray.remote(max_restarts=1, max_task_retries=1)
+    class Sleeper:
+        async def sleep(self):
+            if log.add("began") == 1:
+                await asyncio.sleep(100)
+            return "slept"
+
+        async def crash(self):
+            return os._exit(1) if log.add("crash") == 1 else "survived"
+
+        async def ask(self, me):
+            return await me.crash.remote()
+
+    actor = Sleeper.remote()
+    sleeping = actor.sleep.remote()
+    log.until("began")
+    return outcome(actor.crash.remote()), outcome(sleeping), log.count("began"), outcome(actor.ask.remote(actor))
+
+
+@on_ray(None, is_simulated=False)
+def custom_resources(log):
+    return outcome(ray.remote(resources={"node:__internal_head__": 0.01})(lambda: "placed").remote())
+
+
+@on_ray(None, is_simulated=False)
+def runtime_environment(log):
+    return outcome(ray.remote(runtime_env={"env_vars": {"WORD": "set"}})(lambda: os.environ.get("WORD")).remote())
+
+
+@on_ray(None, is_simulated=False)
+def limit_of_an_actors_queue(log):
+    actor = worker(log, max_pending_calls=1)
+    actor.crash.remote(0, "go")
+    return attempt(actor.ping.remote), log.add("go")
+
+
+@on_ray(None, is_simulated=False)
+def sys_exit_in_an_actor(log):
+    @ray.remote(max_restarts=1)
+    class Leaver:
+        def leave(self):
+            sys.exit(0)
+
+    return outcome(Leaver.remote().leave.remote())
+
+
+@on_ray(None, is_simulated=False)
+def pickled_handle(log):
+    actor = worker(log)
+    return outcome(pickle.loads(pickle.dumps(actor)).ping.remote())
