@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 from raft_actors.client.shared_client import Requester
 from raft_actors.cluster.caller.group import AsyncGroup, Group
@@ -152,6 +152,11 @@ class StepLog:
         if isinstance(result, Future):
             self._futures[result] = step
             result.add_done_callback(self._end_futures)
+        elif inspect.iscoroutine(result):  # a plain method has returned it, as `acquire` does
+            self.steps.pop(step.began.number, None)
+            following = self.follow_async(step, lambda: result)
+            finalize(following, result.close)  # if it is cancelled before it begins, Python would warn of `result`
+            return following
         elif inspect.isgenerator(result) or inspect.isasyncgen(result):
             self.steps.pop(step.began.number, None)
             return (_NotedIterator if inspect.isgenerator(result) else _NotedAsyncIterator)(self, step, result)
@@ -179,8 +184,12 @@ class StepLog:
         for future in [each for each in self._futures if each.done()]:
             step = self._futures.pop(future)
             try:
+                error = future.exception()
+            except Exception as failure:  # the result cannot be decoded
+                error = failure
+            if error is None:
                 self._end(step, future.result())
-            except Exception as error:
+            else:
                 self._fail(step, error)
 
     def _end(self, step: StoryStep, result: object) -> None:

@@ -131,6 +131,8 @@ def blocking_calls(store: Any) -> None:
         t.ack(job)
     with store.watch("a") as changes:
         next(changes)
+    (lock := store.lock("cpu")).acquire()
+    lock.release()
     list(store.scan_iter("a"))
     store.lease(ttl_s=9).end()
 
@@ -142,6 +144,8 @@ async def async_calls(store: Any) -> None:
         t.ack(job)
     async with store.watch("a") as changes:
         await anext(changes)
+    await (lock := store.lock("cpu")).acquire()
+    await lock.release()
     [each async for each in store.scan_iter("a")]
     await (await store.lease(ttl_s=9)).end()
 
@@ -157,12 +161,14 @@ async def async_calls(store: Any) -> None:
     ids=["blocking", "coroutine", "blocking task", "async task"],
 )
 def test_handles_are_named_by_the_calls_that_made_them_and_inner_calls_are_left_out(scenario: Any) -> None:
-    *lines, end = without_results(told(scenario))
+    assert "coroutine" not in str(whole := told(scenario))
+    *lines, end = without_results(whole)
     assert [line.removeprefix("enter ") for line in lines] == [
         *("queue('todo').put('job')", "queue('todo').claim(ttl_s=5)", "lock('gpu')"),
         *("transaction().get('a', 0)", "transaction().put('a', 1)", "transaction().ack(<Claim of 'job'>)"),
         *("exit transaction()", "exit lock('gpu')", "exit <Claim of 'job'>"),
         *("watch('a')", "next(watch('a'))", "exit watch('a')"),
+        *("lock('cpu').acquire()", "lock('cpu').release()"),
         *("next(scan_iter('a'))", lines[-2], "lease(ttl_s=9)"),
     ]
     assert lines[-2].startswith("next(scan_iter('a')) raises Stop")
