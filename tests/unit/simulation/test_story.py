@@ -161,7 +161,8 @@ async def async_calls(store: Any) -> None:
     ids=["blocking", "coroutine", "blocking task", "async task"],
 )
 def test_handles_are_named_by_the_calls_that_made_them_and_inner_calls_are_left_out(scenario: Any) -> None:
-    assert "coroutine" not in str(whole := told(scenario))
+    whole = told(scenario)
+    assert "coroutine" not in str(whole)
     *lines, end = without_results(whole)
     assert [line.removeprefix("enter ") for line in lines] == [
         *("queue('todo').put('job')", "queue('todo').claim(ttl_s=5)", "lock('gpu')"),
