@@ -17,7 +17,7 @@ from unittest import mock
 
 import raft_actors
 from raft_actors import Counterexample, TimeLimitReached, kv
-from raft_actors.simulation.explore import schedule, search
+from raft_actors.simulation.explore import schedule, search, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.trial import Trial
@@ -36,8 +36,8 @@ RUNS_WITHOUT_STALLS: Final = 300
 """Likewise."""
 EXAMPLES: Final = "examples"
 """Stands for the programs of docs/examples, among the names of the bugs."""
-EXAMPLE_RUNS: Final = 20
-"""A run of the crawler takes over a second."""
+EXAMPLE_RUNS: Final = 10
+"""Of a search, and of its shrinking. A run of the crawler takes over a second."""
 
 
 def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
@@ -110,7 +110,8 @@ def _example_figures(seeds: range, say: Callable[[str], None]) -> Iterator[Figur
     """
     explored_count = 0
     for name in examples.SIMULATED:
-        searches = [_explore(examples.program_of(name), seed=seed, runs=EXAMPLE_RUNS) for seed in seeds]
+        with mock.patch.object(shrinking, "RUNS_MAX", EXAMPLE_RUNS):
+            searches = [_explore(examples.program_of(name), seed=seed, runs=EXAMPLE_RUNS) for seed in seeds]
         failures = [each for each in searches if each is not None]
         for failure in failures:
             say(f"{name}: {failure.message.splitlines()[2][:100]}, with {failure.faults}")

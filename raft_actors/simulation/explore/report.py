@@ -9,8 +9,6 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ray.exceptions import RayError
-
 from raft_actors.errors import OperationError, PeerFailed, TimeLimitReached
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
@@ -92,7 +90,7 @@ def _what_failed(result: TrialResult) -> str:
     is_only_the_member = isinstance(error, PeerFailed) and stopped is not None
     if not is_only_the_member:
         lines += _error_lines(error)
-    if isinstance(error, RayError):  # its first note says which process has died, and why
+    if type(error).__module__ == "ray.exceptions":  # its first note says which process has died, and why
         lines += getattr(error, "__notes__", [])[:1]
     if place is not None:
         source = linecache.getline(place.file, place.line).strip()

@@ -151,7 +151,8 @@ class StepLog:
 
     def _follow_remote_call(self, who: str, name: str, function: Any, args: Any, options: dict[str, Any]) -> Any:
         """Notes each attempt of a remote function, a constructor or a method, at the line that defines it."""
-        code = getattr(inspect.unwrap(function.__init__ if isinstance(function, type) else function), "__code__", None)
+        body = vars(function).get("__init__") if isinstance(function, type) else function
+        code = getattr(body and inspect.unwrap(body), "__code__", None)
         place = code and Place(code.co_filename, code.co_firstlineno, name)
         step = StoryStep(who, place, self._describe_function(name, args, options), is_remote=True, shows_none=False)
         call = functools.partial(function, *args, **options)

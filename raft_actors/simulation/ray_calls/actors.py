@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -21,30 +21,25 @@ from raft_actors.network.ray_internals import is_rays_name
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, Call, checked_options, finish
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Failure, Loss, Outcome, StandIn, Worker, calling_worker
+from raft_actors.simulation.ray_calls.objects import Outcome, StandIn, Worker, calling_worker, failure, loss
 from raft_actors.simulation.tasks.retries import Retries
 
 ASYNC_CALLS_MAX: Final = 1000
 """Ray's default for `max_concurrency` of an async actor."""
-FIRST_BACKOFF_US: Final = 100_000
 BACKOFF_US_MAX: Final = 5_000_000
-"""Of a call that finds its actor restarting. Each pause is twice the last."""
 
 
-class _Lifeline:
-    """The handles and the unfinished calls of an actor share this object. When Python frees it, the actor ends."""
-
-    def __init__(self, end: Callable[[], object]) -> None:
-        self._end = end
+class _Lifeline(partial[None]):
+    """The handles and the unfinished calls of an actor share this call, which ends the actor when Python frees it."""
 
     def __del__(self) -> None:
-        self._end()
+        self()
 
 
 class Handle(StandIn):
     """Stands for an `ActorHandle`. One from `ray.get_actor` has no lifeline, since it does not keep the actor alive."""
 
-    __class__ = property(lambda _: ActorHandle)  # type: ignore[assignment]
+    __class__ = property(lambda _: ActorHandle)
 
     def __init__(self, actor: Actor, lifeline: _Lifeline | None, holder: Worker) -> None:
         self._of_actor, self._lifeline = actor, lifeline
@@ -87,9 +82,7 @@ class _Method:
 
 
 class Actor:
-    def __init__(
-        self, owner: Worker, cls: type, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-    ) -> None:
+    def __init__(self, owner: Worker, cls: type, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
         self.cls, self._cluster, self._options = cls, owner.cluster, options
         self._is_async = bool(inspect.getmembers(cls, _is_async))
         self._calls_max = options.get("max_concurrency", ASYNC_CALLS_MAX if self._is_async else 1)
@@ -98,7 +91,7 @@ class Actor:
         if hasattr(cls, "__ray_shutdown__"):
             reject("an actor's __ray_shutdown__")
         constructor = (lambda: None) if cls.__init__ is object.__init__ else _bound(cls, "__init__")  # type: ignore[misc]
-        self._creation = Call(owner, cls.__name__, constructor, (args, kwargs), Retries(0), 0)
+        self._creation = Call(owner, cls.__name__, constructor, args, kwargs, Retries(0), 0)
         self._code = self._cluster.export(cls, _own_attributes(cls))
         self._waiting: dict[Worker, list[Call]] = {}
         """By caller."""
@@ -106,7 +99,6 @@ class Actor:
         self._mailbox: deque[Call] = deque()
         """The sent calls that have not begun."""
         self._running_count = 0
-        self._backoff_us: dict[Call, int] = {}
         self._is_up = self._has_been_up = False
         self._death: Outcome | None = None
         self.number, self.label = next(self._cluster.numbers), self._cluster.new_label(cls.__name__)
@@ -122,18 +114,16 @@ class Actor:
     def first_handle(self, owner: Worker) -> Handle:
         if self._options.get("lifetime") == "detached":
             return Handle(self, None, owner)
-        end = partial(self._cluster.time.after, self._cluster.hop_us(), self.die, "its last handle was dropped")
-        return Handle(self, _Lifeline(end), owner)
+        end = _Lifeline(self._cluster.time.after, self._cluster.hop_us(), self.die, "its last handle was dropped")
+        return Handle(self, end, owner)
 
     # -- in the caller ------------------------------------------------------------------------------------------------
 
-    def submit(
-        self, handle: Handle, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-    ) -> Any:
-        caller = self._cluster.note_use(calling_worker("a call of an actor", self._cluster))
+    def submit(self, handle: Handle, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Any:
+        caller = calling_worker("a call of an actor", self._cluster)
         limit = options.get("max_task_retries", self._options.get("max_task_retries", 0))
         retries = Retries(limit, options.get("retry_exceptions", False))
-        call = Call(caller, name, _bound(self.cls, name), (args, kwargs), retries, options.get("num_returns", 1))
+        call = Call(caller, name, _bound(self.cls, name), args, kwargs, retries, options.get("num_returns", 1))
         call.keeps_alive = handle._lifeline
         self._waiting.setdefault(caller, []).append(call)
         call.when_ready(partial(self._cluster.time.after, self._cluster.hop_us(), self._send, caller))
@@ -154,9 +144,8 @@ class Actor:
                 self._task.process.after(0, self._mailbox.append, call)
             elif self._has_been_up and not self._options.get("max_task_retries"):
                 # Only the retries of the class make a call wait for a restart. Those of the method are spent on it.
-                backoff_us = self._backoff_us.get(call, FIRST_BACKOFF_US)
-                self._backoff_us[call] = min(2 * backoff_us, BACKOFF_US_MAX)
-                self._retry(call, backoff_us)
+                self._retry(call, call.backoff_us)
+                call.backoff_us = min(2 * call.backoff_us, BACKOFF_US_MAX)
             else:
                 still_waiting.append(call)
         if still_waiting:
@@ -167,7 +156,7 @@ class Actor:
             self._cluster.time.after(delay_us, self._send_again, call)
         else:
             unavailable = partial(ActorUnavailableError, f"{self.label} is restarting", None)
-            call.fail(Loss(unavailable, self._task.describe_death(is_final=True)))
+            call.fail(loss(unavailable, self._task.describe_death(is_final=True)))
 
     def _send_again(self, call: Call) -> None:
         self._waiting.setdefault(call.caller, []).append(call)
@@ -175,11 +164,11 @@ class Actor:
 
     # -- deaths -------------------------------------------------------------------------------------------------------
 
-    def die(self, reason: str, failure: Failure | None = None) -> None:
+    def die(self, reason: str, outcome: Outcome | None = None) -> None:
         """Ends the actor permanently."""
         if self._death is not None:
             return
-        self._death = failure or Loss(ActorDiedError, reason)
+        self._death = outcome or loss(ActorDiedError, reason)
         if self._cluster.names.get(self.full_name) is self:
             del self._cluster.names[self.full_name]
         self._creation.end([])
@@ -223,8 +212,8 @@ class Actor:
         except NOT_AN_ERROR:
             raise
         except BaseException as error:
-            failure = Failure(self.label, error, in_constructor=not isinstance(error, UnsupportedEnvironment))
-            self.die("its constructor has raised", failure)
+            is_rejection = isinstance(error, UnsupportedEnvironment)
+            self.die("its constructor has raised", failure(self.label, error, in_constructor=not is_rejection))
 
     async def _run(self, instance: Any, call: Call) -> None:
         outcomes = await call.attempt(partial(getattr, instance, call.name))
@@ -243,12 +232,10 @@ def _is_async(member: object) -> bool:
     return inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member)
 
 
-def _bound(cls: type, name: str) -> Callable[..., Any]:
+def _bound(cls: type, name: str) -> Any:
     """Returns a function with the signature that a caller sees."""
-    method: Callable[..., Any] = getattr(cls, name)
-    return (
-        method if isinstance(inspect.getattr_static(cls, name), staticmethod | classmethod) else partial(method, None)
-    )
+    has_self = not isinstance(inspect.getattr_static(cls, name), staticmethod | classmethod)
+    return partial(getattr(cls, name), None) if has_self else getattr(cls, name)
 
 
 def _own_attributes(cls: type) -> dict[str, Any]:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Failure, Outcome, Parcel, Ref, Worker, calling_worker
+from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, Ref, Worker, calling_worker, failure
 from raft_actors.simulation.tasks.process import ProcessEnded
 from raft_actors.simulation.tasks.retries import Retries
-
-T = TypeVar("T")
 
 HONOURED: Final = (
     *("max_retries", "retry_exceptions", "num_returns", "max_restarts", "max_task_retries", "max_concurrency"),
@@ -39,23 +37,18 @@ class Call:
     """A ref among the arguments stands for its value, unless it is inside another argument."""
 
     def __init__(
-        self,
-        caller: Worker,
-        name: str,
-        function: Callable[..., Any],
-        arguments: tuple[Sequence[Any], Mapping[str, Any]],
-        retries: Retries,
-        result_count: int,
+        self, caller: Worker, name: str, function: Any, args: Any, kwargs: Any, retries: Retries, result_count: int
     ) -> None:
         """`function` is only examined. A method comes with a placeholder for `self`."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             reject(f"the generator {name}", "return a list")
-        args, kwargs = arguments
         inspect.signature(function).bind(*args, **kwargs)
         self.caller, self.name, self.retries = caller, name, retries
         self._keywords = list(kwargs)
         self._arguments = [each if type(each) is Ref else Parcel(each) for each in (*args, *kwargs.values())]
         self._refs = [Ref(caller) for _ in range(result_count)]
+        self.backoff_us = 100_000
+        """The next pause if the call finds its actor restarting."""
         self.keeps_alive: object = None
         """The actor ends only after its calls."""
 
@@ -97,11 +90,11 @@ class Call:
         except NOT_AN_ERROR:
             raise
         except BaseException as error:
-            return None if may_retry and self.retries.spend_on(error) else [Failure(self.name, error)] * count
+            return None if may_retry and self.retries.spend_on(error) else [failure(self.name, error)] * count
 
     async def invoke(self, function: Callable[..., Any]) -> Any:
         worker = calling_worker()
-        values = [self._value(each, worker) for each in self._arguments]
+        values = [x.open() if isinstance(x, Parcel) else x._for_receiver()(worker)._result() for x in self._arguments]
         split = len(values) - len(self._keywords)
         args, kwargs = values[:split], dict(zip(self._keywords, values[split:], strict=True))
         try:
@@ -112,18 +105,11 @@ class Call:
                 reject("sys.exit in an actor", "call os._exit for a crash, or ray.kill")
             worker.process.os__exit(1)
 
-    @staticmethod
-    def _value(argument: Parcel | Ref, worker: Worker) -> Any:
-        if isinstance(argument, Parcel):
-            return argument.open()
-        return argument._for_receiver()(worker)._result()
 
-
-def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+def finish(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Runs a coroutine that never awaits anything else, so that blocking and async functions share `Call.attempt`."""
     try:
         coroutine.send(None)
     except StopIteration as end:
-        result: T = end.value
-        return result
+        return end.value
     raise AssertionError("only an async actor has methods that await")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import signal
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -15,20 +14,23 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 from ray.exceptions import ActorAlreadyExistsError, GetTimeoutError, WorkerCrashedError
 
-from raft_actors.faults.model.rules import Node
 from raft_actors.simulation.durations import RangeMs, draw_us
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.ray_calls.actors import Actor, Handle
 from raft_actors.simulation.ray_calls.calls import Call, checked_options, finish
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Loss, Parcel, Ref, Worker, calling_worker
+from raft_actors.simulation.ray_calls.objects import Parcel, Ref, Worker, calling_worker, loss
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries
 from raft_actors.simulation.tasks.task import SimulatedTask
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
 
+SIMULATED: Final = (
+    *("ray.init", "ray.shutdown", "ray.put", "ray.get", "ray.wait", "ray.kill", "ray.get_actor"),
+    *("function.remote", "Actor.remote"),
+)
 HOP_MS: Final = (0.2, 2)
 """How long a call or a reply is on its way."""
 FIRST_PID: Final = 2**22 + 1
@@ -41,12 +43,7 @@ class VirtualRay:
     """`add_task` takes a label and the further arguments of `SimulatedTask`, and adds that task to `tasks`."""
 
     def __init__(
-        self,
-        time: VirtualTime,
-        seed: int,
-        restart_ms: RangeMs,
-        tasks: Mapping[Node, SimulatedTask],
-        add_task: Callable[..., SimulatedTask],
+        self, time: VirtualTime, seed: int, restart_ms: RangeMs, tasks: Mapping[Any, SimulatedTask], add_task: Any
     ) -> None:
         self.time, self._restart_ms, self._tasks, self._add_task = time, restart_ms, tasks, add_task
         self._rng = Random(f"{seed}/ray")
@@ -71,9 +68,10 @@ class VirtualRay:
 
     def call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
         """Answers a call that gate.py has diverted."""
-        if (method := _SIMULATED.get(name)) is None:
+        if name not in SIMULATED:
             reject(name)
-        return method(self, self.note_use(calling_worker()), *arguments, **options)
+        method = getattr(self, "_" + name.removeprefix("ray.").replace(".", "_").lower())
+        return method(calling_worker(), *arguments, **options)
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
@@ -91,11 +89,8 @@ class VirtualRay:
         if (worker := self._workers.get(process)) is None:
             worker = self._workers[process] = Worker(self, process, namespace)
             process.at_kill.append(lambda: worker.end(self._tasks[process.label].cause_of_death))
-        return worker
-
-    def note_use(self, worker: Worker) -> Worker:
-        if self._tasks[worker.process.label].is_plain:
-            self.drivers.add(worker.process.label)
+            if self._tasks[process.label].is_plain:
+                self.drivers.add(process.label)
         return worker
 
     def disconnect(self, process: TaskProcess) -> None:
@@ -103,14 +98,9 @@ class VirtualRay:
         if process.label in self.drivers and (worker := self._workers.pop(process, None)) is not None:
             worker.end("it was the driver")
 
-    def start_process(
-        self,
-        label: str,
-        owner: Worker,
-        main: Callable[[Worker], None],
-        retries: Retries,
-        give_up: Callable[[str], None],
-    ) -> SimulatedTask:
+    def start_process(self, label: str, owner: Worker, main: Any, retries: Retries, give_up: Any) -> SimulatedTask:
+        """`main` gets the worker of each new process. `retries` and `give_up` are those of `SimulatedTask`."""
+
         def run() -> None:
             process = self._tasks[label].process
             process.pid = FIRST_PID + len(self.pids)
@@ -150,11 +140,6 @@ class VirtualRay:
             task.lose_process()
             self.time.after(draw_us(self._rng, self._restart_ms), task.restart)
 
-    def send_signal(self, process: TaskProcess, number: int) -> None:
-        if number != signal.SIGKILL:
-            reject("a signal to a task or an actor, other than SIGKILL,")
-        self.crash(process, "is killed by os.kill")
-
     # -- Ray's functions. Each gets the calling worker, and then the arguments of its namesake. ------------------------
 
     def _init(self, caller: Worker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
@@ -178,7 +163,7 @@ class VirtualRay:
         checked_options(options)
         if isinstance(object_refs, ObjectRef):
             return self._get(caller, [object_refs], timeout=timeout)[0]
-        refs = _checked_refs(object_refs, ValueError, timeout)
+        refs = _checked_refs(object_refs, ValueError)
 
         def failed() -> list[Ref]:
             return [ref for ref in refs if not isinstance(ref._outcome, Parcel | None)]
@@ -190,7 +175,7 @@ class VirtualRay:
     def _wait(
         self, caller: Worker, ray_waitables: Any, *, num_returns: int = 1, timeout: Any = None, fetch_local: bool = True
     ) -> tuple[list[Ref], list[Ref]]:
-        if not (refs := _checked_refs(ray_waitables, TypeError, timeout)):
+        if not (refs := _checked_refs(ray_waitables, TypeError)):
             return [], []
         if len(set(refs)) < len(refs) or not 0 < num_returns <= len(refs):
             raise ValueError("ray.wait needs different refs, and num_returns between 1 and their number")
@@ -217,22 +202,22 @@ class VirtualRay:
             raise ValueError(f"Failed to look up actor with name {name!r}")
         return Handle(actor, None, caller)
 
-    def _start_actor(self, caller: Worker, factory: Any, args: Any = (), kwargs: Any = None, **options: Any) -> Handle:
+    def _actor_remote(self, caller: Worker, factory: Any, args: Any, kwargs: Any, **options: Any) -> Handle:
         given = checked_options(options)
         if options.get("name") == "" or (given.get("get_if_exists") and "name" not in given):
             raise ValueError("the actor's name is empty")
         if (actor := self.names.get((given.get("namespace", caller.namespace), given.get("name")))) is None:
-            return Actor(caller, internals.plain_class(factory), args, kwargs or {}, given).first_handle(caller)
+            return Actor(caller, internals.plain_class(factory), args, kwargs, given).first_handle(caller)
         if not given.get("get_if_exists"):
             raise ActorAlreadyExistsError(f"The name {given['name']} is already taken")
         return Handle(actor, None, caller)
 
-    def _start_task(self, caller: Worker, remote: Any, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
+    def _function_remote(self, caller: Worker, remote: Any, args: Any, kwargs: Any, **options: Any) -> Any:
         function, options = internals.function_and_options(remote, options)
         options = checked_options(options)
         retries = Retries(options.get("max_retries", TASK_RETRIES), options.get("retry_exceptions", False))
         code = self.export(remote, function)
-        call = Call(caller, function.__name__, function, (args, kwargs or {}), retries, options.get("num_returns", 1))
+        call = Call(caller, function.__name__, function, args, kwargs, retries, options.get("num_returns", 1))
         label = self.new_label(function.__name__)
 
         def run(worker: Worker) -> None:
@@ -243,43 +228,28 @@ class VirtualRay:
             worker.process.wait_until(has_left.__len__, None)
             call.end(outcomes)
 
-        def give_up(reason: str) -> None:
-            call.fail(Loss(WorkerCrashedError, reason))
-
         def start() -> None:
             if caller.death is None:
-                caller.owned[self.start_process(label, caller, run, retries, give_up).cancel] = None
+                task = self.start_process(label, caller, run, retries, lambda x: call.fail(loss(WorkerCrashedError, x)))
+                caller.owned[task.cancel] = None
 
         caller.owned[lambda _: call.end([])] = None
         call.when_ready(partial(self.time.after, 0, start))
         return call.returned()
 
 
-_SIMULATED: Final[Mapping[str, Callable[..., Any]]] = {
-    "ray.init": VirtualRay._init,
-    "ray.shutdown": VirtualRay._shutdown,
-    "ray.put": VirtualRay._put,
-    "ray.get": VirtualRay._get,
-    "ray.wait": VirtualRay._wait,
-    "ray.kill": VirtualRay._kill,
-    "ray.get_actor": VirtualRay._get_actor,
-    "ActorClass.remote": VirtualRay._start_actor,
-    "RemoteFunction.remote": VirtualRay._start_task,
-}
-
-
-def _checked_refs(refs: Any, error: type[Exception], timeout_s: float | None) -> list[Ref]:
+def _checked_refs(refs: Any, error: type[Exception]) -> list[Ref]:
     if not isinstance(refs, list) or not all(isinstance(ref, ObjectRef) for ref in refs):
-        raise error(f"{refs!r:.80} is not a list of ObjectRefs")
+        raise (TypeError if isinstance(refs, list) else error)(f"{refs!r:.80} is not a list of ObjectRefs")
     if any(type(ref) is not Ref for ref in refs):
         reject("a ref of a real Ray")
-    if timeout_s is not None and timeout_s < 0:
-        raise ValueError(f"timeout={timeout_s} is negative")
     return refs
 
 
 def _wait(caller: Worker, refs: Sequence[Ref], done: Callable[[], object], timeout_s: float | None) -> bool:
     """Even a timeout of 0 takes time, or a loop that polls would stop the clock."""
+    if timeout_s is not None and timeout_s < 0:
+        reject(f"the negative timeout {timeout_s}", "pass None for no limit")
     for ref in refs:
         if ref._outcome is None:
             ref._when_ready(caller.wake)

@@ -10,8 +10,8 @@ from raft_actors.network.ray_internals import Ability
 _WORKER: Final = "ray._private.worker:Worker"
 _INTERNAL_KV: Final = "ray.experimental.internal_kv:_internal_kv"
 _ENTRANCES: Final = {
-    "ray.remote_function:RemoteFunction._remote": "RemoteFunction.remote",
-    "ray.actor:ActorClass._remote": "ActorClass.remote",
+    "ray.remote_function:RemoteFunction._remote": "function.remote",
+    "ray.actor:ActorClass._remote": "Actor.remote",
     "ray.actor:ActorHandle._actor_method_call": "an actor of a real Ray",
     f"{_WORKER}.check_connected": "a connection to Ray",
     "ray._private.state:GlobalState._connect_and_get_accessor": "the tables of Ray's head",

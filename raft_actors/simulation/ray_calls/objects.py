@@ -13,7 +13,6 @@ import pickle
 import traceback
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from weakref import WeakValueDictionary
@@ -31,6 +30,7 @@ from raft_actors.simulation.client_runtime import FutureWaiters
 from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.ray_calls.gate import NODE_ADDRESS, reject
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
+from raft_actors.simulation.tasks.retries import with_reason
 from raft_actors.simulation.tasks.task import copier
 
 if TYPE_CHECKING:
@@ -78,11 +78,7 @@ def calling_worker(call: str = "a Ray call", cluster: VirtualRay | None = None) 
 
 
 class StandIn:
-    """What a ref and a handle have in common."""
-
-    def _for_receiver(self) -> Callable[[Worker], Any]:
-        """Returns what gives a receiver its copy."""
-        raise NotImplementedError
+    """A ref or a handle. Its method `_for_receiver` returns what gives a receiver its copy."""
 
     def __reduce__(self) -> NoReturn:
         reject("pickling a ref or an actor's handle", "pass it to a remote call, or give the actor a name")
@@ -105,14 +101,14 @@ class Parcel:
         return unpickler.load()
 
 
-class _Pickler(CloudPickler):
+class _Pickler(CloudPickler):  # type: ignore[misc]
     outside: dict[int, object]
     parts: list[Callable[[Worker], Any]]
     """For each object that is not pickled: what gives it to a receiver."""
 
     def persistent_id(self, part: Any) -> int | None:
         if isinstance(part, StandIn):
-            self.parts.append(part._for_receiver())
+            self.parts.append(part._for_receiver())  # type: ignore[attr-defined]
         elif not isinstance(part, _NOT_PICKLED) and id(part) not in self.outside:
             return None
         elif isinstance(part, ray.ObjectRef | ActorHandle):
@@ -139,53 +135,43 @@ def origin_of(error: BaseException) -> tuple[BaseException, Place | None] | None
     return vars(error).get("_origin")
 
 
-class Failure:
-    """The exception of a user's function. It keeps no traceback, whose frames would keep handles alive."""
+Outcome: TypeAlias = Parcel | Callable[[], BaseException]
+"""A call's value, or what makes its error anew for each `ray.get`."""
 
-    def __init__(self, name: str, error: BaseException, *, in_constructor: bool = False) -> None:
-        self._name, self._pid, self._in_constructor = name, os.getpid(), in_constructor
-        self._text = "".join(traceback.format_exception(error))
-        _, self._place = origin_of(error) or (None, deepest_place([*traceback.walk_tb(error.__traceback__)][::-1]))
-        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
-            error = exceptions.TaskCancelledError()
-        try:
-            self._cause = Parcel(error.cause if isinstance(error, exceptions.RayTaskError) else error)
-        except (TypeError, pickle.PicklingError):
-            self._cause = Parcel(exceptions.RayError(self._text))
 
-    def error(self) -> BaseException:
+def failure(name: str, error: BaseException, *, in_constructor: bool = False) -> Outcome:
+    """For the exception of a user's function. It keeps no traceback, whose frames would keep handles alive."""
+    text, pid = "".join(traceback.format_exception(error)), os.getpid()
+    _, place = origin_of(error) or (None, deepest_place([*traceback.walk_tb(error.__traceback__)][::-1]))
+    if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+        error = exceptions.TaskCancelledError()
+    try:
+        parcel = Parcel(error.cause if isinstance(error, exceptions.RayTaskError) else error)
+    except (TypeError, pickle.PicklingError):
+        parcel = Parcel(exceptions.RayError(text))
+
+    def make() -> Any:
+        wrapper = exceptions.RayTaskError(name, text, Exception(), name, pid, NODE_ADDRESS)
         try:
-            cause = self._cause.open()
+            wrapper.cause = parcel.open()  # Ray's constructor would pickle it
         except Exception:
-            return exceptions.UnserializableException(self._text)
-        wrapper = exceptions.RayTaskError(self._name, self._text, Exception(), self._name, self._pid, NODE_ADDRESS)
-        wrapper.cause = cause  # the constructor would pickle it
-        error: BaseException = exceptions.ActorDiedError(wrapper) if self._in_constructor else wrapper
-        error = error.as_instanceof_cause() if isinstance(error, exceptions.RayTaskError) else error
-        vars(error)["_origin"] = origin_of(cause) or (cause, self._place)
-        return error
+            return exceptions.UnserializableException(text)
+        made = exceptions.ActorDiedError(wrapper) if in_constructor else wrapper.as_instanceof_cause()
+        vars(made)["_origin"] = origin_of(wrapper.cause) or (wrapper.cause, place)
+        return made
+
+    return make
 
 
-@dataclass(frozen=True)
-class Loss:
-    """One of Ray's own errors, for a process that has died. The reason becomes a note on the error."""
-
-    make: Callable[[], BaseException]
-    reason: str
-
-    def error(self) -> BaseException:
-        error = self.make()
-        error.add_note(self.reason)
-        return error
-
-
-Outcome: TypeAlias = Parcel | Failure | Loss
+def loss(make: Callable[[], BaseException], reason: str) -> Callable[[], BaseException]:
+    """For one of Ray's own errors, after a process has died."""
+    return lambda: with_reason(make(), reason)
 
 
 class Ref(StandIn):
     """Stands for an `ObjectRef`. It hashes by a serial number, so a set of refs has one order in every run."""
 
-    __class__ = property(lambda _: ray.ObjectRef)  # type: ignore[assignment]
+    __class__ = property(lambda _: ray.ObjectRef)
 
     def __init__(self, owner: Worker, put: Parcel | None = None) -> None:
         self._number, self._owner, self._is_put = next(owner.cluster.numbers), owner, put is not None
@@ -200,10 +186,7 @@ class Ref(StandIn):
         return f"{self._number:056x}"
 
     def future(self) -> Future[Any]:
-        process = calling_worker("ObjectRef.future", self._owner.cluster).process
-        future = _RefFuture(process)
-        self._when_ready(partial(process.after, 0, future.settle, self))
-        return future
+        return _RefFuture(calling_worker("ObjectRef.future", self._owner.cluster).process, self)
 
     def __await__(self) -> Generator[Any, None, Any]:
         return asyncio.wrap_future(self.future()).__await__()
@@ -219,13 +202,9 @@ class Ref(StandIn):
     def __repr__(self) -> str:
         return f"ObjectRef({self._number:016x})"
 
-    @property
-    def _is_inline(self) -> bool:
-        is_large = isinstance(self._outcome, Parcel) and self._outcome.size > INLINE_BYTES_MAX
-        return self._outcome is not None and not self._is_put and not is_large
-
     def _for_receiver(self) -> Callable[[Worker], Any]:
-        return self._held_by if self._is_inline else lambda _: self
+        is_large = isinstance(self._outcome, Parcel) and self._outcome.size > INLINE_BYTES_MAX
+        return (lambda _: self) if self._outcome is None or self._is_put or is_large else self._held_by
 
     def _held_by(self, worker: Worker) -> Ref:
         self._holders.add(worker)
@@ -239,10 +218,7 @@ class Ref(StandIn):
             waiter()
 
     def _lose(self, reason: str) -> None:
-        self._end(self._loss(reason))
-
-    def _loss(self, reason: str) -> Loss:
-        return Loss(partial(exceptions.OwnerDiedError, self.hex(), None, ""), reason)
+        self._end(loss(partial(exceptions.OwnerDiedError, self.hex(), None, ""), reason))
 
     def _when_ready(self, act: Callable[[], object]) -> None:
         if self._outcome is None:
@@ -254,10 +230,10 @@ class Ref(StandIn):
         """Returns a copy of the value, or raises what `ray.get` raises."""
         worker = calling_worker("a ref", self._owner.cluster)
         if self._owner.death is not None and worker not in self._holders:
-            raise self._loss(self._owner.death).error()
+            raise with_reason(exceptions.OwnerDiedError(self.hex(), None, ""), self._owner.death)
         assert self._outcome is not None, "the caller has waited"
         if not isinstance(self._outcome, Parcel):
-            raise self._outcome.error()
+            raise self._outcome()
         if isinstance(value := self._outcome.open(), exceptions.RayError):  # Ray takes it for the task's own failure
             raise self._outcome.open()
         return value
@@ -266,15 +242,12 @@ class Ref(StandIn):
 class _RefFuture(Future[Any]):
     """Waits in virtual time."""
 
-    def __init__(self, process: TaskProcess) -> None:
+    def __init__(self, process: TaskProcess, ref: Ref) -> None:
         super().__init__()
-        self._process, self._number = process, next(process.ray.numbers)
-        self._waiters = FutureWaiters(process)
+        self._process, self._waiters = process, FutureWaiters(process)
+        ref._when_ready(partial(process.after, 0, self._settle, ref))
 
-    def __hash__(self) -> int:
-        return self._number
-
-    def settle(self, ref: Ref) -> None:
+    def _settle(self, ref: Ref) -> None:
         if self.set_running_or_notify_cancel():
             try:
                 self.set_result(ref._result())
@@ -282,8 +255,8 @@ class _RefFuture(Future[Any]):
                 self.set_exception(error.with_traceback(None))
 
     def result(self, timeout: float | None = None) -> Any:
-        self._process.wait_until(self.done, timeout)
-        return super().result(0)
+        self.exception(timeout)
+        return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         self._process.wait_until(self.done, timeout)

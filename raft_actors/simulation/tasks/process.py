@@ -33,6 +33,7 @@ from raft_actors.kv import cpython
 from raft_actors.kv.client import Client
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US, SimulatedLoop
 from raft_actors.simulation.places import Place, deepest_place
+from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.tasks import replacements
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
@@ -216,12 +217,12 @@ class TaskProcess:
         return self.pid
 
     def os_kill(self, pid: int, number: int) -> None:
-        if (pid, number) == (self.pid, signal.SIGKILL):
-            self.os__exit(1)
-        elif pid in self.ray.pids:
+        if (target := self if pid == self.pid else self.ray.pids.get(pid)) is not None and number == signal.SIGKILL:
             self._require_alive()
-            self.ray.send_signal(self.ray.pids[pid], number)
-            self.wait_until(None, 0)  # this process may have died with its owner
+            self.ray.crash(target, "is killed by os.kill")
+            self.wait_until(None, 0)  # this process may be dead now
+        elif pid in self.ray.pids:
+            gate.reject("a signal to a task or an actor, other than SIGKILL,")
         else:
             kill(pid, number)
 

@@ -30,3 +30,8 @@ class Retries:
     def spend_on(self, error: BaseException) -> bool:
         kinds = Exception if self.exceptions is True else tuple(self.exceptions or ())
         return isinstance(error, kinds) and not isinstance(error, UnsupportedEnvironment) and self.spend()
+
+
+def with_reason(error: BaseException, reason: str) -> BaseException:
+    error.add_note(reason)
+    return error

@@ -18,7 +18,7 @@ from raft_actors.kv.recipes.election import AsyncElection, Election
 from raft_actors.kv.recipes.handle import Handle
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
-from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries
+from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries, with_reason
 from raft_actors.simulation.virtual_time import VirtualTime
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class SimulatedTask:
     ) -> None:
         self.is_plain, self.is_remote = retries is None, give_up is not None
         self._retries = retries or Retries(-1)
-        self._give_up = give_up or self._fail_as_crashed
+        self._give_up = give_up or (lambda reason: self._end(None, with_reason(WorkerCrashedError(), reason)))
         self._was_hit = False
         """Whether an injected kill has spent one of the retries."""
         self.cause_of_death = ""
@@ -156,11 +156,6 @@ class SimulatedTask:
         else:
             self._end(value, error)
             process.ray.disconnect(process)
-
-    def _fail_as_crashed(self, reason: str) -> None:
-        error = WorkerCrashedError()
-        error.add_note(reason)
-        self._end(None, error)
 
     def _end(self, value: Any, error: BaseException | None) -> None:
         self.has_ended = True

@@ -684,7 +684,7 @@ def interrupt_inside_a_task(log):
 # -- after Ray's documentation: fault tolerance -----------------------------------------------------------------------
 
 
-@on_ray(None)
+@on_ray([1, 2, 3, 1, 2, 3, 1, 2, 3, "ActorDiedError", "ActorDiedError"])
 def actor_that_exits_after_each_third_call(log):
     @ray.remote(max_restarts=2, max_task_retries=-1)
     class Counter:
@@ -700,7 +700,7 @@ def actor_that_exits_after_each_third_call(log):
     return [outcome(counter.increment.remote()) for _ in range(11)]
 
 
-@on_ray(None)
+@on_ray((True, "pong", "pong"))
 def detached_actor_outlives_its_creator(log):
     @ray.remote(max_restarts=-1)
     class Child:
@@ -723,7 +723,7 @@ def detached_actor_outlives_its_creator(log):
     return seen
 
 
-@on_ray(None)
+@on_ray(["OwnerDiedError", "OwnerDiedError", "OwnerDiedError"])
 def objects_die_with_their_owner(log):
     @ray.remote
     def large():
@@ -742,7 +742,7 @@ def objects_die_with_their_owner(log):
     return [outcome(ref) for ref in refs]
 
 
-@on_ray(None)
+@on_ray((2, True, 2))
 def kill_with_a_restart(log):
     actor = worker(log, max_restarts=1, max_task_retries=-1)
     ray.get(actor.ping.remote())
@@ -752,7 +752,7 @@ def kill_with_a_restart(log):
     return second, until(lambda: outcome(actor.ping.remote()) == "ActorDiedError"), log.count("born")
 
 
-@on_ray(None)
+@on_ray(("Task:ValueError", 4))
 def crashes_and_exceptions_share_a_methods_retries(log):
     @ray.remote(max_restarts=-1)
     class Flaky:
@@ -766,7 +766,7 @@ def crashes_and_exceptions_share_a_methods_retries(log):
     return outcome(Flaky.remote().run.remote()), log.count("run")
 
 
-@on_ray(None)
+@on_ray(("Task:RuntimeError", 4, "Task:RuntimeError", 5))
 def retry_exceptions_has_three_retries(log):
     @ray.remote(retry_exceptions=True)
     def flaky():
@@ -775,7 +775,7 @@ def retry_exceptions_has_three_retries(log):
     return outcome(flaky.remote()), log.count("run"), outcome(flaky.options(max_retries=0).remote()), log.count("run")
 
 
-@on_ray(None)
+@on_ray([(["first", "a"], "stored"), (["first", "b"], "stored")])
 def constructor_gets_its_arguments_again(log):
     @ray.remote(max_restarts=1, max_task_retries=1)
     class Keeper:
@@ -793,7 +793,7 @@ def constructor_gets_its_arguments_again(log):
     return [ray.get(keeper.add.remote(item)) for item in "ab"]
 
 
-@on_ray(None)
+@on_ray(2)
 def crash_in_a_constructor_is_a_restart(log):
     @ray.remote(max_restarts=1)
     class Late:
@@ -807,7 +807,7 @@ def crash_in_a_constructor_is_a_restart(log):
     return outcome(Late.remote().ping.remote())
 
 
-@on_ray(None)
+@on_ray((["Task:KeyError", "Task:WorkerCrashedError", "Task:KeyError", "Task:WorkerCrashedError"], 0))
 def errors_travel_through_callers_and_arguments(log):
     @ray.remote
     def fail():
@@ -828,7 +828,7 @@ def errors_travel_through_callers_and_arguments(log):
     return [outcome(ref) for ref in refs], log.count("taken")
 
 
-@on_ray(None)
+@on_ray(("UnserializableException", "Task:RayError", "ValueError('only a value')", "GetTimeoutError", "Task:TypeError"))
 def awkward_errors_and_results(log):
     class Picky(Exception):
         def __init__(self, *, code):
@@ -850,7 +850,7 @@ def awkward_errors_and_results(log):
     )
 
 
-@on_ray(None)
+@on_ray(("Task:KeyError", 1))
 def list_with_a_failed_ref_does_not_wait(log):
     slow, failed = gated(log, "end"), ray.remote(lambda: {}[0]).remote()
     seen = outcome([slow, failed], 30), len(ray.wait([failed])[0])
@@ -858,7 +858,7 @@ def list_with_a_failed_ref_does_not_wait(log):
     return seen
 
 
-@on_ray(None)
+@on_ray(2)
 def retried_parent_starts_its_child_again(log):
     @ray.remote(num_cpus=0)
     def child():
@@ -875,7 +875,7 @@ def retried_parent_starts_its_child_again(log):
 # -- after Ray's documentation: patterns ------------------------------------------------------------------------------
 
 
-@on_ray(None)
+@on_ray(10)
 def nested_tasks(log):
     @ray.remote(num_cpus=0)
     def total(numbers):
@@ -886,7 +886,7 @@ def nested_tasks(log):
     return ray.get(total.remote([1, 2, 3, 4]))
 
 
-@on_ray(None)
+@on_ray((3, True))
 def limit_of_pending_calls(log):
     actor, pending, most = worker(log), [], 0
     for number in range(20):
@@ -897,7 +897,7 @@ def limit_of_pending_calls(log):
     return most, ray.get(actor.notes.remote()) == list(range(20))
 
 
-@on_ray(None)
+@on_ray(([11, 1], 2))
 def globals_are_copied_at_the_first_call(log):
     scope = {"__name__": "__main__", "ray": ray, "limit": 1}
     exec(
@@ -913,7 +913,7 @@ def globals_are_copied_at_the_first_call(log):
     return ray.get([first.read.remote(), second.read.remote()]), scope["limit"]
 
 
-@on_ray(None)
+@on_ray((False, True, [1]))
 def arguments_and_results_are_separate_copies(log):
     @ray.remote
     def compare(one, other, pair):
@@ -926,7 +926,7 @@ def arguments_and_results_are_separate_copies(log):
     return ray.get(ref)
 
 
-@on_ray(None)
+@on_ray((1, True))
 def supervisor_takes_its_workers_along(log):
     @ray.remote
     class Supervisor:
@@ -942,7 +942,7 @@ def supervisor_takes_its_workers_along(log):
     return first, until(lambda: attempt(ray.get_actor, "supervised") == "ValueError")
 
 
-@on_ray(None)
+@on_ray((1, True))
 def borrowed_handle_ends_with_its_holder(log):
     @ray.remote
     class Holder:
@@ -957,14 +957,14 @@ def borrowed_handle_ends_with_its_holder(log):
     return while_held, until(lambda: attempt(ray.get_actor, "borrowed") == "ValueError")
 
 
-@on_ray(None)
+@on_ray(1)
 def actor_from_a_finished_task(log):
     actor = ray.get(ray.remote(lambda: worker(log)).remote())
     time.sleep(2)
     return outcome(actor.ping.remote())
 
 
-@on_ray(None)
+@on_ray(([["east"], []], "ValueError", "ValueError"))
 def namespaces(log):
     actors = [worker(log, name="twin", namespace=namespace) for namespace in ("east", "west")]
     ray.get(actors[0].note.remote("east"))
@@ -972,7 +972,7 @@ def namespaces(log):
     return found, attempt(ray.get_actor, "twin"), attempt(worker, log, get_if_exists=True)
 
 
-@on_ray(None)
+@on_ray(([1, 2], (1, 2), None))
 def returns_of_a_method(log):
     @ray.remote
     class Splitter:
@@ -985,7 +985,7 @@ def returns_of_a_method(log):
     return ray.get(splitter.split.remote()), ray.get(whole), nothing
 
 
-@on_ray(None)
+@on_ray((["TypeError", "TypeError", "ValueError", "TypeError", "ValueError", "TypeError"], "TypeError", []))
 def wrong_uses_of_the_functions(log):
     @ray.remote
     class Empty:
@@ -994,17 +994,22 @@ def wrong_uses_of_the_functions(log):
 
     ref, actor = ray.put(1), Empty.remote()
     calls = [(ray.put, ref), (ray.wait, ref), (ray.kill, ref), (ray.get, [1]), (ray.get_actor, ""), (Empty.remote, 1)]
-    return [attempt(*each) for each in calls], attempt(actor.ping), attempt(ray.get, ref, timeout=-1), ray.get([])
+    return [attempt(*each) for each in calls], attempt(actor.ping), ray.get([])
 
 
-@on_ray(None)
+@on_ray(1, is_simulated=False)
+def negative_timeout(log):
+    return ray.get(ray.put(1), timeout=-1)
+
+
+@on_ray(([0, 2, 4], [0, 2, 4]))
 def helpers_of_ray_util(log):
     double = ray.remote(lambda number: 2 * number)
     completed = ray.util.as_completed([double.remote(number) for number in range(3)])
     return sorted(completed), sorted(ray.util.map_unordered(double, range(3)))
 
 
-@on_ray(None)
+@on_ray(([0, 1, 2], "Task:Empty"))
 def queue_between_tasks(log):
     @ray.remote(num_cpus=0)
     def consume(queue):
@@ -1020,7 +1025,7 @@ def queue_between_tasks(log):
 # -- after Ray's documentation: asyncio -------------------------------------------------------------------------------
 
 
-@on_ray(None)
+@on_ray(((1, True, 2, None), [0, 1, 2]))
 def refs_as_awaitables_and_futures(log):
     same, failed, slow = ray.remote(lambda value: value), ray.remote(lambda: {}[0]).remote(), gated(log, "end")
 
@@ -1037,7 +1042,7 @@ def refs_as_awaitables_and_futures(log):
     return asyncio.run(main()), sorted(each.result() for each in concurrent.futures.as_completed(futures))
 
 
-@on_ray(None)
+@on_ray(("GetTimeoutError", True))
 def async_actor_as_a_signal(log):
     @ray.remote
     class Signal:
@@ -1058,7 +1063,7 @@ def async_actor_as_a_signal(log):
     return early, outcome(waiting)
 
 
-@on_ray(None)
+@on_ray(["up", 0, 1, 2, 3, 4, 5, 6, 7, "late"])
 def async_actor_begins_ready_calls_in_order(log):
     @ray.remote
     class Notes:
@@ -1075,7 +1080,7 @@ def async_actor_begins_ready_calls_in_order(log):
     return ray.get(late)
 
 
-@on_ray(None)
+@on_ray(("survived", "slept", 2, "survived"))
 def async_actor_retries_its_open_calls(log):
     @ray.remote(max_restarts=1, max_task_retries=1)
     class Sleeper:
@@ -1096,24 +1101,24 @@ def async_actor_retries_its_open_calls(log):
     return outcome(actor.crash.remote()), outcome(sleeping), log.count("began"), outcome(actor.ask.remote(actor))
 
 
-@on_ray(None, is_simulated=False)
+@on_ray("placed", is_simulated=False)
 def custom_resources(log):
     return outcome(ray.remote(resources={"node:__internal_head__": 0.01})(lambda: "placed").remote())
 
 
-@on_ray(None, is_simulated=False)
+@on_ray("set", is_simulated=False)
 def runtime_environment(log):
     return outcome(ray.remote(runtime_env={"env_vars": {"WORD": "set"}})(lambda: os.environ.get("WORD")).remote())
 
 
-@on_ray(None, is_simulated=False)
+@on_ray(("PendingCallsLimitExceeded", 1), is_simulated=False)
 def limit_of_an_actors_queue(log):
     actor = worker(log, max_pending_calls=1)
     actor.crash.remote(0, "go")
     return attempt(actor.ping.remote), log.add("go")
 
 
-@on_ray(None, is_simulated=False)
+@on_ray("ActorDiedError", is_simulated=False)
 def sys_exit_in_an_actor(log):
     @ray.remote(max_restarts=1)
     class Leaver:
@@ -1123,7 +1128,7 @@ def sys_exit_in_an_actor(log):
     return outcome(Leaver.remote().leave.remote())
 
 
-@on_ray(None, is_simulated=False)
+@on_ray(1, is_simulated=False)
 def pickled_handle(log):
     actor = worker(log)
     return outcome(pickle.loads(pickle.dumps(actor)).ping.remote())

@@ -90,7 +90,7 @@ class TestLikeRay:
             for effect in ("honoured", "ignored")
         }
         assert listed == {"honoured": set(calls.HONOURED), "ignored": {*calls.IGNORED, "scheduling_strategy"}}
-        assert all(f"{name}`" in page for name in cluster._SIMULATED if name.startswith("ray."))
+        assert all(f"{name}`" in page for name in cluster.SIMULATED if name.startswith("ray."))
 
     @pytest.mark.parametrize("name", [each for each in examples.SIMULATED if each != "crawler.py"])
     def test_an_example_prints_what_it_prints_on_ray(self, name: str) -> None:
