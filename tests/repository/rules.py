@@ -116,6 +116,7 @@ BANS = (
         # `assert_deterministic` does so with the user's class, and the bench with its seeds' results.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         # The rows of a map are such arguments and results too, and never come from the store.
+        # A simulation copies the values of its own process.
         allowed_in=(
             "kv/cli/bench_seeds.py",
             "kv/durable_actors/entities/rows.py",
@@ -125,6 +126,7 @@ BANS = (
             "kv/durable_actors/survival/driver.py",
             "kv/durable_actors/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
+            "raft_actors/simulation/ray_calls/objects.py",
         ),
     ),
     Ban(

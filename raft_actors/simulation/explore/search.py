@@ -70,9 +70,8 @@ def explore(
 
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", and in
-        "faults" how many of each kind took effect. "out_of_retries" counts the runs that Ray's error has ended,
-        because a kill left a task or an actor no retry. Such a run is no failure, but has not reached the checks. For
-        example, `{"runs": 400, "faults": {"kill": 143, ...}, "out_of_retries": 0}`.
+        "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`. If
+        Ray's error has ended some runs, because a kill left no retry, "out_of_retries" is their number.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -127,7 +126,8 @@ def _search(
             "retries, so no such run reached the checks: set max_retries, or max_restarts and max_task_retries, or "
             "catch Ray's error in the program"
         )
-    return {"runs": runs, "faults": dict(effective.most_common()), "out_of_retries": out_of_retries}
+    tried = {"runs": runs, "faults": dict(effective.most_common())}
+    return tried | {"out_of_retries": out_of_retries} if out_of_retries else tried
 
 
 def _has_hit_a_task(fault: Mapping[str, Any], result: TrialResult) -> bool:

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from types import FunctionType, MethodType
 from typing import Any, Final, NoReturn
 
 from ray.actor import ActorHandle
@@ -19,9 +20,9 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.network.ray_internals import is_rays_name
 from raft_actors.simulation.ray_calls import internals
-from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, Call, checked_options, finish
+from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, RemoteCall, checked_options, finish
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Outcome, StandIn, Worker, calling_worker, failure, loss
+from raft_actors.simulation.ray_calls.objects import Outcome, RayWorker, RefOrHandle, calling_worker, failure, loss
 from raft_actors.simulation.tasks.retries import Retries
 
 ASYNC_CALLS_MAX: Final = 1000
@@ -36,24 +37,24 @@ class _Lifeline(partial[None]):
         self()
 
 
-class Handle(StandIn):
+class SimulatedHandle(RefOrHandle):
     """Stands for an `ActorHandle`. One from `ray.get_actor` has no lifeline, since it does not keep the actor alive."""
 
     __class__ = property(lambda _: ActorHandle)
 
-    def __init__(self, actor: Actor, lifeline: _Lifeline | None, holder: Worker) -> None:
+    def __init__(self, actor: Actor, lifeline: _Lifeline | None, holder: RayWorker) -> None:
         self._of_actor, self._lifeline = actor, lifeline
         holder.handles[id(self)] = self
 
     def __getattr__(self, name: str) -> _Method:
         if is_rays_name(name) or isinstance(vars(ActorHandle).get(name), property):
             reject(f"an actor's {name}")
-        if not inspect.isroutine(method := getattr(self._of_actor.cls, name, None)) or hasattr(object, name):
+        if not isinstance(method := getattr(self._of_actor.cls, name, None), FunctionType | MethodType):
             raise AttributeError(f"'ActorHandle' object has no attribute {name!r}")
         return _Method(self, name, internals.method_options(method))
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is Handle and other._of_actor is self._of_actor
+        return type(other) is SimulatedHandle and other._of_actor is self._of_actor
 
     def __hash__(self) -> int:
         return self._of_actor.number
@@ -61,13 +62,13 @@ class Handle(StandIn):
     def __repr__(self) -> str:
         return f"Actor({self._of_actor.label})"
 
-    def _for_receiver(self) -> Callable[[Worker], Any]:
-        return partial(Handle, self._of_actor, self._lifeline)
+    def _for_receiver(self) -> Callable[[RayWorker], Any]:
+        return partial(SimulatedHandle, self._of_actor, self._lifeline)
 
 
 @dataclass(frozen=True)
 class _Method:
-    _handle: Handle
+    _handle: SimulatedHandle
     _name: str
     _options: Mapping[str, Any]
 
@@ -82,7 +83,7 @@ class _Method:
 
 
 class Actor:
-    def __init__(self, owner: Worker, cls: type, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, owner: RayWorker, cls: type, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
         self.cls, self._cluster, self._options = cls, owner.cluster, options
         self._is_async = bool(inspect.getmembers(cls, _is_async))
         self._calls_max = options.get("max_concurrency", ASYNC_CALLS_MAX if self._is_async else 1)
@@ -91,12 +92,12 @@ class Actor:
         if hasattr(cls, "__ray_shutdown__"):
             reject("an actor's __ray_shutdown__")
         constructor = (lambda: None) if cls.__init__ is object.__init__ else _bound(cls, "__init__")  # type: ignore[misc]
-        self._creation = Call(owner, cls.__name__, constructor, args, kwargs, Retries(0), 0)
+        self._creation = RemoteCall(owner, cls.__name__, constructor, args, kwargs, Retries(0), 0)
         self._code = self._cluster.export(cls, _own_attributes(cls))
-        self._waiting: dict[Worker, list[Call]] = {}
+        self._waiting: dict[RayWorker, list[RemoteCall]] = {}
         """By caller."""
-        self._sent: list[Call] = []
-        self._mailbox: deque[Call] = deque()
+        self._sent: list[RemoteCall] = []
+        self._mailbox: deque[RemoteCall] = deque()
         """The sent calls that have not begun."""
         self._running_count = 0
         self._is_up = self._has_been_up = False
@@ -111,27 +112,27 @@ class Actor:
         if options.get("lifetime") != "detached":
             owner.owned[self.die] = None
 
-    def first_handle(self, owner: Worker) -> Handle:
+    def first_handle(self, owner: RayWorker) -> SimulatedHandle:
         if self._options.get("lifetime") == "detached":
-            return Handle(self, None, owner)
+            return SimulatedHandle(self, None, owner)
         end = _Lifeline(self._cluster.time.after, self._cluster.hop_us(), self.die, "its last handle was dropped")
-        return Handle(self, end, owner)
+        return SimulatedHandle(self, end, owner)
 
     # -- in the caller ------------------------------------------------------------------------------------------------
 
-    def submit(self, handle: Handle, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Any:
+    def submit(self, handle: SimulatedHandle, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Any:
         caller = calling_worker("a call of an actor", self._cluster)
         limit = options.get("max_task_retries", self._options.get("max_task_retries", 0))
         retries = Retries(limit, options.get("retry_exceptions", False))
-        call = Call(caller, name, _bound(self.cls, name), args, kwargs, retries, options.get("num_returns", 1))
+        call = RemoteCall(caller, name, _bound(self.cls, name), args, kwargs, retries, options.get("num_returns", 1))
         call.keeps_alive = handle._lifeline
         self._waiting.setdefault(caller, []).append(call)
         call.when_ready(partial(self._cluster.time.after, self._cluster.hop_us(), self._send, caller))
         return call.returned()
 
-    def _send(self, caller: Worker) -> None:
-        """Sends a caller's calls in their order. Only those to an async actor may pass one that lacks an argument."""
-        still_waiting: list[Call] = []
+    def _send(self, caller: RayWorker) -> None:
+        """Sends a caller's calls in their order. Those to an async actor may overtake each other, as on Ray."""
+        still_waiting: list[RemoteCall] = []
         for call in self._waiting.pop(caller, []):
             if caller.death is not None:
                 call.end([])
@@ -141,7 +142,7 @@ class Actor:
                 still_waiting.append(call)
             elif self._is_up:
                 self._sent.append(call)
-                self._task.process.after(0, self._mailbox.append, call)
+                self._task.process.after(self._cluster.hop_us() if self._is_async else 0, self._mailbox.append, call)
             elif self._has_been_up and not self._options.get("max_task_retries"):
                 # Only the retries of the class make a call wait for a restart. Those of the method are spent on it.
                 self._retry(call, call.backoff_us)
@@ -151,14 +152,14 @@ class Actor:
         if still_waiting:
             self._waiting[caller] = still_waiting
 
-    def _retry(self, call: Call, delay_us: int) -> None:
+    def _retry(self, call: RemoteCall, delay_us: int) -> None:
         if call.retries.spend():
             self._cluster.time.after(delay_us, self._send_again, call)
         else:
             unavailable = partial(ActorUnavailableError, f"{self.label} is restarting", None)
             call.fail(loss(unavailable, self._task.describe_death(is_final=True)))
 
-    def _send_again(self, call: Call) -> None:
+    def _send_again(self, call: RemoteCall) -> None:
         self._waiting.setdefault(call.caller, []).append(call)
         self._send(call.caller)
 
@@ -189,7 +190,7 @@ class Actor:
 
     # -- in the actor's process ---------------------------------------------------------------------------------------
 
-    def _serve(self, worker: Worker) -> None:
+    def _serve(self, worker: RayWorker) -> None:
         process = worker.process
         process.at_kill.append(self._lose_sent_calls)
         self._creation.when_ready(worker.wake)
@@ -215,11 +216,11 @@ class Actor:
             is_rejection = isinstance(error, UnsupportedEnvironment)
             self.die("its constructor has raised", failure(self.label, error, in_constructor=not is_rejection))
 
-    async def _run(self, instance: Any, call: Call) -> None:
+    async def _run(self, instance: Any, call: RemoteCall) -> None:
         outcomes = await call.attempt(partial(getattr, instance, call.name))
         self._cluster.reply(call, partial(self._end_attempt, call, outcomes))
 
-    def _end_attempt(self, call: Call, outcomes: list[Outcome] | None) -> None:
+    def _end_attempt(self, call: RemoteCall, outcomes: list[Outcome] | None) -> None:
         self._running_count -= 1
         if outcomes is None:
             self._mailbox.append(call)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, Ref, Worker, calling_worker, failure
+from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, RayWorker, Ref, calling_worker, failure
 from raft_actors.simulation.tasks.process import ProcessEnded
 from raft_actors.simulation.tasks.retries import Retries
 
@@ -33,11 +33,11 @@ def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return given
 
 
-class Call:
+class RemoteCall:
     """A ref among the arguments stands for its value, unless it is inside another argument."""
 
     def __init__(
-        self, caller: Worker, name: str, function: Any, args: Any, kwargs: Any, retries: Retries, result_count: int
+        self, caller: RayWorker, name: str, function: Any, args: Any, kwargs: Any, retries: Retries, result_count: int
     ) -> None:
         """`function` is only examined. A method comes with a placeholder for `self`."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -107,7 +107,7 @@ class Call:
 
 
 def finish(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Runs a coroutine that never awaits anything else, so that blocking and async functions share `Call.attempt`."""
+    """Runs a coroutine that never awaits anything else, so that blocking and async functions share `attempt`."""
     try:
         coroutine.send(None)
     except StopIteration as end:

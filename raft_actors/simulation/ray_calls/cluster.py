@@ -17,10 +17,10 @@ from ray.exceptions import ActorAlreadyExistsError, GetTimeoutError, WorkerCrash
 from raft_actors.simulation.durations import RangeMs, draw_us
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US
 from raft_actors.simulation.ray_calls import internals
-from raft_actors.simulation.ray_calls.actors import Actor, Handle
-from raft_actors.simulation.ray_calls.calls import Call, checked_options, finish
+from raft_actors.simulation.ray_calls.actors import Actor, SimulatedHandle
+from raft_actors.simulation.ray_calls.calls import RemoteCall, checked_options, finish
 from raft_actors.simulation.ray_calls.gate import reject
-from raft_actors.simulation.ray_calls.objects import Parcel, Ref, Worker, calling_worker, loss
+from raft_actors.simulation.ray_calls.objects import Parcel, RayWorker, Ref, calling_worker, loss
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries
 from raft_actors.simulation.tasks.task import SimulatedTask
@@ -58,7 +58,7 @@ class VirtualRay:
         """The labels of the plain functions that have used Ray."""
         self.pids: dict[int, TaskProcess] = {}
         self.unsent_replies = Counter[TaskProcess]()
-        self._workers: dict[TaskProcess, Worker] = {}
+        self._workers: dict[TaskProcess, RayWorker] = {}
         self._label_counts = Counter[str]()
         self._exported: dict[object, Parcel] = {}
         self.run_function: Callable[..., Any] = lambda label, name, code, args, kwargs: code(*args, **kwargs)
@@ -85,9 +85,9 @@ class VirtualRay:
         label = f"{name}-{self._label_counts[name]}"
         return self.new_label(name) if label in self._tasks else label
 
-    def worker_of(self, process: TaskProcess, namespace: str | None = None) -> Worker:
+    def worker_of(self, process: TaskProcess, namespace: str | None = None) -> RayWorker:
         if (worker := self._workers.get(process)) is None:
-            worker = self._workers[process] = Worker(self, process, namespace)
+            worker = self._workers[process] = RayWorker(self, process, namespace)
             process.at_kill.append(lambda: worker.end(self._tasks[process.label].cause_of_death))
             if self._tasks[process.label].is_plain:
                 self.drivers.add(process.label)
@@ -98,7 +98,7 @@ class VirtualRay:
         if process.label in self.drivers and (worker := self._workers.pop(process, None)) is not None:
             worker.end("it was the driver")
 
-    def start_process(self, label: str, owner: Worker, main: Any, retries: Retries, give_up: Any) -> SimulatedTask:
+    def start_process(self, label: str, owner: RayWorker, main: Any, retries: Retries, give_up: Any) -> SimulatedTask:
         """`main` gets the worker of each new process. `retries` and `give_up` are those of `SimulatedTask`."""
 
         def run() -> None:
@@ -119,7 +119,7 @@ class VirtualRay:
             self._exported[key] = Parcel(code)
         return self._exported[key]
 
-    def reply(self, call: Call, deliver: Callable[[], object]) -> None:
+    def reply(self, call: RemoteCall, deliver: Callable[[], object]) -> None:
         """The reply takes time to leave the process, so a kill can come between a call's effects and its result."""
         process = calling_worker().process
 
@@ -142,23 +142,23 @@ class VirtualRay:
 
     # -- Ray's functions. Each gets the calling worker, and then the arguments of its namesake. ------------------------
 
-    def _init(self, caller: Worker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
+    def _init(self, caller: RayWorker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
         if namespace is not None and caller.process.label in self.drivers:
             caller.namespace = namespace
         context = ExitStack()
         context.callback(self._shutdown, caller)
         return context
 
-    def _shutdown(self, caller: Worker, **ignored: Any) -> None:
+    def _shutdown(self, caller: RayWorker, **ignored: Any) -> None:
         self.disconnect(caller.process)
 
-    def _put(self, caller: Worker, value: Any, **options: Any) -> Ref:
+    def _put(self, caller: RayWorker, value: Any, **options: Any) -> Ref:
         checked_options(options)
         if isinstance(value, ObjectRef):
             raise TypeError("ray.put does not take an ObjectRef: put it into a list first")
         return Ref(caller, Parcel(value))
 
-    def _get(self, caller: Worker, object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
+    def _get(self, caller: RayWorker, object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
         """Raises as soon as one of the refs has failed."""
         checked_options(options)
         if isinstance(object_refs, ObjectRef):
@@ -173,7 +173,13 @@ class VirtualRay:
         return [ref._result() for ref in failed() or refs]
 
     def _wait(
-        self, caller: Worker, ray_waitables: Any, *, num_returns: int = 1, timeout: Any = None, fetch_local: bool = True
+        self,
+        caller: RayWorker,
+        ray_waitables: Any,
+        *,
+        num_returns: int = 1,
+        timeout: Any = None,
+        fetch_local: bool = True,
     ) -> tuple[list[Ref], list[Ref]]:
         if not (refs := _checked_refs(ray_waitables, TypeError)):
             return [], []
@@ -183,10 +189,10 @@ class VirtualRay:
         ready = [ref for ref in refs if ref._outcome is not None][:num_returns]
         return ready, [ref for ref in refs if ref not in ready]
 
-    def _kill(self, caller: Worker, actor: Any, *, no_restart: bool = True) -> None:
+    def _kill(self, caller: RayWorker, actor: Any, *, no_restart: bool = True) -> None:
         if not isinstance(actor, ActorHandle):
             raise ValueError(f"ray.kill takes an actor's handle, and not {actor!r:.80}")
-        if type(actor) is not Handle or self.actors.get((target := actor._of_actor).label) is not target:
+        if type(actor) is not SimulatedHandle or self.actors.get((target := actor._of_actor).label) is not target:
             reject("ray.kill of an actor outside this simulation")
         words = f"is killed by ray.kill in {caller.process.label}"
         if no_restart:
@@ -196,13 +202,13 @@ class VirtualRay:
         else:
             self.time.after(self.hop_us(), lambda: self.crash(self._tasks[target.label].process, words))
 
-    def _get_actor(self, caller: Worker, name: str, namespace: str | None = None) -> Handle:
+    def _get_actor(self, caller: RayWorker, name: str, namespace: str | None = None) -> SimulatedHandle:
         caller.process.wait_until(None, self.hop_us() / SECOND_US)
         if (actor := self.names.get((namespace or caller.namespace, name))) is None:
             raise ValueError(f"Failed to look up actor with name {name!r}")
-        return Handle(actor, None, caller)
+        return SimulatedHandle(actor, None, caller)
 
-    def _actor_remote(self, caller: Worker, factory: Any, args: Any, kwargs: Any, **options: Any) -> Handle:
+    def _actor_remote(self, caller: RayWorker, factory: Any, args: Any, kwargs: Any, **options: Any) -> SimulatedHandle:
         given = checked_options(options)
         if options.get("name") == "" or (given.get("get_if_exists") and "name" not in given):
             raise ValueError("the actor's name is empty")
@@ -210,17 +216,17 @@ class VirtualRay:
             return Actor(caller, internals.plain_class(factory), args, kwargs, given).first_handle(caller)
         if not given.get("get_if_exists"):
             raise ActorAlreadyExistsError(f"The name {given['name']} is already taken")
-        return Handle(actor, None, caller)
+        return SimulatedHandle(actor, None, caller)
 
-    def _function_remote(self, caller: Worker, remote: Any, args: Any, kwargs: Any, **options: Any) -> Any:
+    def _function_remote(self, caller: RayWorker, remote: Any, args: Any, kwargs: Any, **options: Any) -> Any:
         function, options = internals.function_and_options(remote, options)
         options = checked_options(options)
         retries = Retries(options.get("max_retries", TASK_RETRIES), options.get("retry_exceptions", False))
         code = self.export(remote, function)
-        call = Call(caller, function.__name__, function, args, kwargs, retries, options.get("num_returns", 1))
+        call = RemoteCall(caller, function.__name__, function, args, kwargs, retries, options.get("num_returns", 1))
         label = self.new_label(function.__name__)
 
-        def run(worker: Worker) -> None:
+        def run(worker: RayWorker) -> None:
             while (outcomes := finish(call.attempt(code.open))) is None:
                 worker.process.wait_until(None, self.hop_us() / SECOND_US)
             has_left: list[None] = []
@@ -246,7 +252,7 @@ def _checked_refs(refs: Any, error: type[Exception]) -> list[Ref]:
     return refs
 
 
-def _wait(caller: Worker, refs: Sequence[Ref], done: Callable[[], object], timeout_s: float | None) -> bool:
+def _wait(caller: RayWorker, refs: Sequence[Ref], done: Callable[[], object], timeout_s: float | None) -> bool:
     """Even a timeout of 0 takes time, or a loop that polls would stop the clock."""
     if timeout_s is not None and timeout_s < 0:
         reject(f"the negative timeout {timeout_s}", "pass None for no limit")

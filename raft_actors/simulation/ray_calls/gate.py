@@ -3,8 +3,8 @@
 Without the gate, `work.remote()` in a task would run on the real Ray, where no fault reaches it, and where
 `kv.connect` means a real store. The gate has two layers:
 
-1. Each public function of `ray` and `ray.util` is diverted. This needs no private name. `.remote()` begins by calling
-   `ray.init`, so if a private name is missing, this layer still rejects it.
+1. Each public function of `ray` and `ray.util` is diverted. This needs no private name. `.remote()` begins by asking
+   `ray.is_initialized`, so if a private name is missing, this layer still rejects it.
 2. The private entrances to a cluster are diverted too (internals.py). They stop Ray's libraries, and real refs and
    handles.
 
@@ -44,6 +44,8 @@ NEAR_FRAMES: Final = 6
 """Enough to reach the caller of a function that Ray has wrapped several times."""
 
 _NO_LIBRARY: Final = re.compile(r"\._|<locals>|\.remote$")
+_WORKS_WITHOUT_RAY: Final = re.compile(r"raft_actors\.(network|kv)\.|ray\..*Filter\.")
+"""Our own code, as in a durable object, and Ray's filter of log records. They learn that there is no cluster."""
 _lock: Final = threading.Lock()
 _TRAMPOLINE: Final = """
 def enclosing({cells}):
@@ -103,8 +105,8 @@ def _calling_library() -> str | None:
 
 def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
     _trampoline, *callers = islice(_callers(), NEAR_FRAMES)
-    if name == "ray.is_initialized" and callers[0].startswith(("ray.", "raft_actors.network.", "raft_actors.kv.")):
-        return False  # so Ray's logging and our own code look for no cluster, and a durable object works as without Ray
+    if name == "ray.is_initialized" and _WORKS_WITHOUT_RAY.match(callers[0]):
+        return False
     if next((each for each in callers if not each.startswith("ray.")), "").startswith("raft_actors.kv.durable_actors."):
         reject("a durable actor or entity", DURABLE)
     if internals.SIMULATED_CALLS.problem() is not None:

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias, cast
 from weakref import WeakValueDictionary
 
 import ray
@@ -33,9 +33,6 @@ from raft_actors.simulation.tasks.process import TaskProcess, requester_of
 from raft_actors.simulation.tasks.retries import with_reason
 from raft_actors.simulation.tasks.task import copier
 
-if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import VirtualRay
-
 INLINE_BYTES_MAX: Final = 100 * 1024
 """Ray sends a result of up to this size along with its ref."""
 _CLIENTS: Final = (Client, Group, AsyncGroup)
@@ -43,10 +40,10 @@ _NOT_PICKLED: Final = (type, ActorClass, RemoteFunction, ray.ObjectRef, ActorHan
 """A class is shared because, within one process, cloudpickle would write the copy's attributes into the original."""
 
 
-class Worker:
-    """A process as Ray sees it, whether it runs a driver, a task or an actor."""
+class RayWorker:
+    """A process as Ray sees it, whether it runs a driver, a task or an actor. `cluster` is its `VirtualRay`."""
 
-    def __init__(self, cluster: VirtualRay, process: TaskProcess, namespace: str | None) -> None:
+    def __init__(self, cluster: Any, process: TaskProcess, namespace: str | None) -> None:
         self.cluster, self.process, self.namespace = cluster, process, namespace
         self.owned: dict[Callable[[str], object], None] = {}
         """Ends each unfinished ref, task and actor that the worker has created. It gets the reason."""
@@ -67,17 +64,17 @@ class Worker:
         self.process.after(0, lambda: None)
 
 
-def calling_worker(call: str = "a Ray call", cluster: VirtualRay | None = None) -> Worker:
+def calling_worker(call: str = "a Ray call", cluster: object = None) -> RayWorker:
     """`cluster` is that of the ref or the handle that the call uses."""
     if not isinstance(process := this_thread.task, TaskProcess):
         reject(call)
     process.require_caller()
     if cluster not in (None, process.ray):
         reject(f"{call} from another simulation", "keep no ref or handle in a global or a cache")
-    return process.ray.worker_of(process)
+    return cast("RayWorker", process.ray.worker_of(process))
 
 
-class StandIn:
+class RefOrHandle:
     """A ref or a handle. Its method `_for_receiver` returns what gives a receiver its copy."""
 
     def __reduce__(self) -> NoReturn:
@@ -103,11 +100,11 @@ class Parcel:
 
 class _Pickler(CloudPickler):  # type: ignore[misc]
     outside: dict[int, object]
-    parts: list[Callable[[Worker], Any]]
+    parts: list[Callable[[RayWorker], Any]]
     """For each object that is not pickled: what gives it to a receiver."""
 
     def persistent_id(self, part: Any) -> int | None:
-        if isinstance(part, StandIn):
+        if isinstance(part, RefOrHandle):
             self.parts.append(part._for_receiver())  # type: ignore[attr-defined]
         elif not isinstance(part, _NOT_PICKLED) and id(part) not in self.outside:
             return None
@@ -124,7 +121,7 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
 
 
 class _Unpickler(pickle.Unpickler):
-    parts: list[Callable[[Worker], Any]]
+    parts: list[Callable[[RayWorker], Any]]
 
     def persistent_load(self, number: int) -> Any:
         return self.parts[number](calling_worker())
@@ -168,15 +165,15 @@ def loss(make: Callable[[], BaseException], reason: str) -> Callable[[], BaseExc
     return lambda: with_reason(make(), reason)
 
 
-class Ref(StandIn):
+class Ref(RefOrHandle):
     """Stands for an `ObjectRef`. It hashes by a serial number, so a set of refs has one order in every run."""
 
     __class__ = property(lambda _: ray.ObjectRef)
 
-    def __init__(self, owner: Worker, put: Parcel | None = None) -> None:
+    def __init__(self, owner: RayWorker, put: Parcel | None = None) -> None:
         self._number, self._owner, self._is_put = next(owner.cluster.numbers), owner, put is not None
         self._outcome: Outcome | None = put
-        self._holders: set[Worker] = set()
+        self._holders: set[RayWorker] = set()
         """The workers that have got the result along with the ref, and so do not need its owner."""
         self._waiters: dict[Callable[[], object], None] = {}
         if put is None:
@@ -202,11 +199,11 @@ class Ref(StandIn):
     def __repr__(self) -> str:
         return f"ObjectRef({self._number:016x})"
 
-    def _for_receiver(self) -> Callable[[Worker], Any]:
+    def _for_receiver(self) -> Callable[[RayWorker], Any]:
         is_large = isinstance(self._outcome, Parcel) and self._outcome.size > INLINE_BYTES_MAX
         return (lambda _: self) if self._outcome is None or self._is_put or is_large else self._held_by
 
-    def _held_by(self, worker: Worker) -> Ref:
+    def _held_by(self, worker: RayWorker) -> Ref:
         self._holders.add(worker)
         return self
 

@@ -22,7 +22,7 @@ from enum import Enum
 from functools import partial
 from os import getpid, kill
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from raft_actors.client import futures
 from raft_actors.client.redirection import this_thread
@@ -37,9 +37,6 @@ from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.tasks import replacements
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
-
-if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import VirtualRay
 
 T = TypeVar("T")
 
@@ -79,7 +76,7 @@ class TaskProcess:
         label: The task's.
         main: Runs the user's function, in this process's thread.
         connect: Returns a client for this process. It gets the process, the client's class and its options.
-        ray: Answers the process's Ray calls.
+        ray: The simulation's `VirtualRay`, which answers the process's Ray calls.
     """
 
     def __init__(
@@ -88,7 +85,7 @@ class TaskProcess:
         label: str,
         main: Callable[[TaskProcess], object],
         connect: Callable[..., Any],
-        ray: VirtualRay,
+        ray: Any,
     ) -> None:
         self._time = time
         self.label = label

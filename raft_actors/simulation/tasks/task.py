@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from ray.exceptions import WorkerCrashedError
 from ray.remote_function import RemoteFunction
@@ -20,9 +20,6 @@ from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, USED_UP, Retries, with_reason
 from raft_actors.simulation.virtual_time import VirtualTime
-
-if TYPE_CHECKING:
-    from raft_actors.simulation.ray_calls.cluster import VirtualRay
 
 RETRY_US: Final = 1000
 """From an exception to the next attempt."""
@@ -65,7 +62,7 @@ class SimulatedTask:
         label: str,
         function: Callable[..., Any],
         connect: Callable[..., Any],
-        ray: VirtualRay,
+        ray: Any,
         *,
         arguments: Sequence[Any] = (),
         retries: Retries | None = None,

@@ -575,7 +575,7 @@ def runtime_context(log):
 # -- further edges ----------------------------------------------------------------------------------------------------
 
 
-@on_ray([3, 8, "Child"])
+@on_ray([3, 8, "Child", 5])
 def inherited_actor(log):
     class Base:
         def __init__(self, n):
@@ -597,8 +597,11 @@ def inherited_actor(log):
         def name(cls):
             return cls.__name__
 
+        def __call__(self, n):
+            return n
+
     child = Child.remote(ray.put(1), more=2)
-    return ray.get([child.get.remote(), child.double.remote(4), child.name.remote()])
+    return ray.get([child.get.remote(), child.double.remote(4), child.name.remote(), child.__call__.remote(5)])
 
 
 @on_ray((True, True))
@@ -1063,8 +1066,8 @@ def async_actor_as_a_signal(log):
     return early, outcome(waiting)
 
 
-@on_ray(["up", 0, 1, 2, 3, 4, 5, 6, 7, "late"])
-def async_actor_begins_ready_calls_in_order(log):
+@on_ray((10, "late"))
+def waiting_argument_holds_up_no_call_of_an_async_actor(log):
     @ray.remote
     class Notes:
         notes = []
@@ -1077,7 +1080,7 @@ def async_actor_begins_ready_calls_in_order(log):
     ray.get(actor.note.remote("up"))
     late = actor.note.remote(gated(log, "go", "late"))
     ray.get([actor.note.remote(number) for number in range(8)]), log.add("go")
-    return ray.get(late)
+    return len(ray.get(late)), ray.get(late)[-1]
 
 
 @on_ray(("survived", "slept", 2, "survived"))

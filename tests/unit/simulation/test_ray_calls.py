@@ -171,6 +171,19 @@ class TestProcesses:
 
         assert order(1) == order(1) != order(2)
 
+    def test_calls_to_an_async_actor_may_overtake_each_other(self, sim: Sim) -> None:
+        @ray.remote
+        class Notes:
+            async def note(self, notes: list[int], number: int) -> None:
+                notes.append(number)
+
+        def main(actor: Any) -> None:
+            ray.get([actor.note.remote(notes, number) for number in range(8)])
+
+        notes = sim.outside([])
+        sim.gather(sim.task(lambda: main(Notes.remote())))
+        assert notes != sorted(notes) == list(range(8))
+
     def test_a_poll_does_not_stop_the_clock(self, sim: Sim) -> None:
         def main() -> None:
             ref = ray.remote(lambda: time.sleep(0.01) or Cell.options(name="late").remote()).remote()
@@ -266,7 +279,7 @@ class TestExplore:
         monkeypatch.setattr(search, "trials", trials)
         with pytest.raises(ConfigError, match=r"used up its retries.*set max_retries"):
             explore(scenario(0), members=1)
-        assert explore(scenario(1), members=1)["out_of_retries"] == 0
+        assert "out_of_retries" not in explore(scenario(1), members=1)
 
     @pytest.mark.parametrize("options", [{}, {"max_restarts": -1}], ids=["dead", "unavailable"])
     def test_rays_error_for_a_kill_is_no_bug_even_through_another_task(self, options: Any) -> None:
@@ -323,7 +336,7 @@ class TestExplore:
             replacements.append(len(replaced))
 
         replacements = list[int]()
-        assert explore(scenario, members=1, runs=40)["out_of_retries"] == 0
+        assert "out_of_retries" not in explore(scenario, members=1, runs=40)
         assert any(replacements)
 
     def test_a_stall_finds_a_race_between_remote_calls_and_the_story_has_their_lines(self) -> None:

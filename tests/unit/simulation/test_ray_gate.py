@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import json
+import logging
 import re
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import ray.cluster_utils
 import ray.util.metrics
 import ray.util.state
 from ray import nodes as imported_nodes
+from ray._common.filters import CoreContextFilter
 
 from raft_actors import ConfigError, UnsupportedEnvironment, explore, kv, simulate
 from raft_actors.simulation.ray_calls import gate, internals
@@ -86,6 +88,7 @@ def test_each_public_function_is_answered_or_rejected_by_its_name() -> None:
     ("call", "named"),
     [
         (imported_nodes, "ray.nodes"),
+        (lambda: ray.experimental.get_object_locations([]), "get_object_locations"),
         (ray.actor.exit_actor, "ray.actor.exit_actor"),
         (lambda: asyncio.run(await_a_real_ref()), "a ref of a real Ray, as in `await ref`"),
         (lambda: ray.get(REAL_REF), "a ref of a real Ray"),
@@ -140,6 +143,11 @@ def test_other_threads_and_signatures_stay_as_they_were() -> None:
         in_a_thread(ray.nodes)
     assert "timeout" in inspect.signature(ray.get).parameters
     assert not inspect.signature(ray.actor.exit_actor).parameters
+
+
+def test_rays_filter_of_log_records_is_no_ray_call() -> None:
+    """`ray.LoggingConfig` puts it on the root logger's handler."""
+    assert in_a_task(lambda: CoreContextFilter().filter(logging.makeLogRecord({})))
 
 
 WITHOUT_EACH_NAME = """

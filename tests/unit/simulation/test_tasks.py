@@ -369,7 +369,7 @@ class TestMistakes:
         ("mistake", "error", "said"),
         [
             (lambda sim: sim.task(awaiting([])), TypeError, "not a function"),
-            (lambda sim: sim.task(ray.remote(CorrectBank)), TypeError, "its plain class"),
+            (lambda sim: sim.task(ray.remote(CorrectBank)), TypeError, "creates it and calls it"),
             (lambda sim: sim.task(ray.remote(blocking).options(num_cpus=0)), TypeError, "without .options"),
             (lambda sim: sim.task(print, kv.Client("jobs")), ConfigError, "not simulated"),
             (lambda sim: sim.task(int, label="leader"), ConfigError, "for a member"),
