@@ -57,7 +57,7 @@ class SimulatedHandle(RefOrHandle):
         return type(other) is SimulatedHandle and other._of_actor is self._of_actor
 
     def __hash__(self) -> int:
-        return self._of_actor.number
+        return int(self._of_actor.number)
 
     def __repr__(self) -> str:
         return f"Actor({self._of_actor.label})"

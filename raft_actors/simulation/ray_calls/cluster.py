@@ -109,7 +109,8 @@ class VirtualRay:
             process.wait_until(None, self.hop_us() / SECOND_US)
             main(worker)
 
-        return self._add_task(label, run, retries=retries, give_up=give_up)
+        self._add_task(label, run, retries=retries, give_up=give_up)
+        return self._tasks[label]
 
     def export(self, key: object, code: Any) -> Parcel:
         """Like Ray, copies a function or a class, with its globals and its closure, at its first use."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from raft_actors.network.ray_internals import Ability
 
 _WORKER: Final = "ray._private.worker:Worker"
+_NODE: Final = "ray._private.node:Node"
 _INTERNAL_KV: Final = "ray.experimental.internal_kv:_internal_kv"
 _ENTRANCES: Final = {
     "ray.remote_function:RemoteFunction._remote": "function.remote",
@@ -15,13 +16,13 @@ _ENTRANCES: Final = {
     "ray.actor:ActorHandle._actor_method_call": "an actor of a real Ray",
     f"{_WORKER}.check_connected": "a connection to Ray",
     "ray._private.state:GlobalState._connect_and_get_accessor": "the tables of Ray's head",
-    "ray._private.node:Node.__init__": "a node of Ray",
+    _NODE: "a node of Ray",
     "ray._private.services:canonicalize_bootstrap_address": "the address of a cluster",
     "ray.util.metrics:Metric._record": "Ray's metrics",
     f"{_INTERNAL_KV}_initialized": "internal_kv_initialized",
     **{f"{_INTERNAL_KV}_{verb}": "Ray's internal_kv" for verb in ("get", "exists", "put", "del", "list")},
 }
-"""The private functions through which calls reach a cluster, each with its name in gate.py and in messages."""
+"""The private functions and classes through which calls reach a cluster, each with its name in gate.py and in messages."""
 CONNECTIONS: Final = {"core_worker", "gcs_client"}
 """The attributes of Ray's `Worker` through which its compiled code and its libraries reach a cluster."""
 RELEASES: Final = ("remove_object_ref_reference", "remove_actor_handle_reference")
@@ -29,8 +30,8 @@ RELEASES: Final = ("remove_object_ref_reference", "remove_actor_handle_reference
 METHOD_OPTIONS: Final = ("num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport")
 
 SIMULATED_CALLS: Final = Ability(
-    *_ENTRANCES,
     _WORKER,
+    *_ENTRANCES,
     *(f"ray/_private/worker.py:{name}" for name in sorted(CONNECTIONS)),
     *(f"ray._raylet:CoreWorker.{name}" for name in RELEASES),
     *(f"ray/remote_function.py:{name}" for name in ("_function", "_default_options", "serialized_runtime_env_info")),
@@ -42,6 +43,8 @@ SIMULATED_CALLS: Final = Ability(
 def entrances() -> list[tuple[Any, str]]:
     """Returns each entrance that this Ray has, with its name. One missing entrance must not leave the others open."""
     found = SIMULATED_CALLS.available()
+    if _NODE in found:
+        found[_NODE] = found[_NODE].__init__
     return [(found[name], words) for name, words in _ENTRANCES.items() if name in found]
 
 

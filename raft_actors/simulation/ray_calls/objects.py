@@ -171,7 +171,8 @@ class Ref(RefOrHandle):
     __class__ = property(lambda _: ray.ObjectRef)
 
     def __init__(self, owner: RayWorker, put: Parcel | None = None) -> None:
-        self._number, self._owner, self._is_put = next(owner.cluster.numbers), owner, put is not None
+        self._number: int = next(owner.cluster.numbers)
+        self._owner, self._is_put = owner, put is not None
         self._outcome: Outcome | None = put
         self._holders: set[RayWorker] = set()
         """The workers that have got the result along with the ref, and so do not need its owner."""

@@ -88,3 +88,17 @@ def test_a_real_handle_may_be_freed_in_a_task() -> None:
 def test_ray_gives_the_outcome_in_the_table_timing_sensitive(name: str, tmp_path: Path) -> None:
     """Some programs sleep until Ray has surely acted, where Ray shows nothing to wait for."""
     assert CASES[name].program(Log(tmp_path / "log")) == CASES[name].outcome
+
+
+@pytest.mark.slow_cluster
+def test_a_real_task_may_explore_a_ray_program() -> None:
+    """Ray tasks can share a long search. The worker must still be able to send its result, and to call Ray."""
+
+    def search() -> tuple[int, int]:
+        def main() -> None:
+            assert ray.get(ray.remote(lambda: 1).remote()) == 1
+
+        runs = explore(lambda sim: sim.gather(sim.task(main)), members=1, runs=4)["runs"]
+        return runs, ray.get(ray.put(1))
+
+    assert ray.get(ray.remote(max_calls=1)(search).remote(), timeout=PATIENCE_S) == (4, 1)

@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 import pytest
-import ray
 
 from raft_actors import explore, kv
 from tests.support.repository.blocks import DOCS
@@ -22,11 +21,6 @@ pytestmark = [pytest.mark.slow_cluster, pytest.mark.cpu_only, pytest.mark.timeou
 
 RUNS = 60
 NAMES = ("ann", "bob", "eve")
-
-
-@pytest.fixture(autouse=True)
-def _on_one_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
 
 
 def example(name: str) -> Any:
