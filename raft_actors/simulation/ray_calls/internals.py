@@ -22,7 +22,7 @@ _ENTRANCES: Final = {
     f"{_INTERNAL_KV}_initialized": "internal_kv_initialized",
     **{f"{_INTERNAL_KV}_{verb}": "Ray's internal_kv" for verb in ("get", "exists", "put", "del", "list")},
 }
-"""The private functions and classes through which calls reach a cluster, each with its name in gate.py and in messages."""
+"""What a call has to pass to reach a cluster, each with its name in gate.py and in messages."""
 CONNECTIONS: Final = {"core_worker", "gcs_client"}
 """The attributes of Ray's `Worker` through which its compiled code and its libraries reach a cluster."""
 RELEASES: Final = ("remove_object_ref_reference", "remove_actor_handle_reference")
