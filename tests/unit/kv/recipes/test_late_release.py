@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -106,6 +107,20 @@ class TestTasks:
         is_alive = self.run(lock, lose, lambda: CALLS[call](getattr(lock, method)), CALLS[call], first=first)
         assert (is_alive, contender_count(store), caplog.text) == (first == "A", 0, "")
 
+    def test_a_task_that_has_awaited_another_tasks_call_releases_that_permit(self, store: kv.Client) -> None:
+        semaphore = store.aio.semaphore("x", permits=2)
+
+        async def work(acquiring: Any) -> tuple[bool, bool]:
+            own = await acquiring
+            other = await asyncio.create_task(awaiting(semaphore.acquire))
+            await semaphore.release()
+            return own.alive, other.alive
+
+        async def main() -> tuple[bool, bool]:
+            return await asyncio.create_task(work(semaphore.acquire()))
+
+        assert asyncio.run(main()) == (False, True)
+
     def test_a_late_end_of_a_block_in_another_task_spares_the_new_holder(self, store: kv.Client, lose: Any) -> None:
         async def main() -> None:
             lock = store.aio.lock("x")
@@ -150,6 +165,42 @@ class TestThreads:
             assert held.alive
             pool.apply(release)
         assert contender_count(store) == 0
+
+    @each_kind
+    def test_two_calls_of_one_function_are_two_callers(self, store: kv.Client, lose: Any, make: Any) -> None:
+        lock = make(store)
+
+        def handle(request: str) -> Any:
+            if request == "acquire":
+                return lock.acquire()
+            return lock.release()
+
+        with ThreadPoolExecutor(1) as pool:
+            lose(pool.submit(handle, "acquire").result(LONG_S))
+            held = pool.submit(handle, "acquire").result(LONG_S)
+            pool.submit(handle, "release").result(LONG_S)
+            assert held.alive
+            pool.submit(handle, "release").result(LONG_S)
+        assert contender_count(store) == 0
+
+    def test_local_variables_outlive_their_function_only_while_a_late_release_is_expected(
+        self, store: kv.Client, lose: Any
+    ) -> None:
+        lock = store.lock("x")
+
+        def job() -> tuple[Any, Callable[[], object]]:
+            local = threading.Event()
+            return lock.acquire(), weakref.ref(local)
+
+        first, local = job()
+        assert local() is None
+        lose(first)
+        second, local = job()
+        lose(second)
+        _, last_local = job()
+        assert local() is None
+        lock.release()
+        assert last_local() is None
 
     def test_a_permit_is_remembered_after_its_thread_has_ended(self, store: kv.Client, lose: Any) -> None:
         lock = store.lock("x")
