@@ -32,8 +32,8 @@ class Outline:
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
-    has_task_writes: bool = False
-    """The only field that also counts what happens after `heal`."""
+    task_methods: set[str] = field(default_factory=set)
+    """How tasks have called the store, such as "submit". The only field that also counts what happens after `heal`."""
     has_stale_reads: bool = False
     stall_points: list[StallPoint] = field(default_factory=list)
 
@@ -76,7 +76,8 @@ class _Watcher:
 
     def _note_call(self, client: str, method: str, data: bytes) -> None:
         is_task = self._sim._time.calling_task is not None
-        self._outline.has_task_writes |= is_task and method == "submit"
+        if is_task:
+            self._outline.task_methods.add(method)
         if self._is_done:
             return
         self._callers.add(client)
@@ -134,10 +135,17 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "no task has begun before the scenario ends or calls heal(), so no fault could hit one: wait for the tasks "
             "with sim.gather or sim.sleep first, and start a task that only checks the result after heal()"
         )
-    if result.error is None and outline.has_task_writes and not outline.has_task_calls:
+    if result.error is None and "submit" in outline.task_methods and not outline.has_task_calls:
         raise ConfigError(
             "tasks write to the store, but no task calls it before heal(), so no fault could hit their calls: start "
             "the tasks and wait for them with sim.gather or sim.sleep first, and call sim.faults.heal() only before "
             "the final checks; if a final check has to write, make it with sim.connect"
+        )
+    has_ray_processes = any(task.is_remote for task in result.sim._tasks.values())
+    if result.error is None and has_ray_processes and not (outline.replies or outline.task_methods):
+        raise ConfigError(
+            "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
+            "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "
+            "sim.gather, and call sim.faults.heal() only before the final checks"
         )
     return result._replace(trial=calm), outline

@@ -80,7 +80,8 @@ def explore(
             nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
-            a Ray call is outside a task, or is not simulated. Or each run that hit a task ran out of retries.
+            a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
+            a call before `heal`. Or each run that hit a task ran out of retries.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)

@@ -73,9 +73,8 @@ class _FaultNotes:
         process = self._sim._tasks[task].process
         place = process.waiting_place()
         if place is None and self._sim._ray.unsent_replies[process]:
-            place = next(
-                step.place for step in reversed(self._log.steps.values()) if step.is_remote and step.who == task
-            )
+            calls = (step for step in reversed(self._log.steps.values()) if step.is_remote and step.who == task)
+            place = next((step.place for step in calls), None)  # after a failed argument, the function has not run
             what += ", before it has sent the result"
         self._note(what, task, place)
 

@@ -7,6 +7,7 @@ reply has left the actor's process. If that process dies, each sent call spends 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.network.ray_internals import is_rays_name
 from raft_actors.simulation.ray_calls import internals
-from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, RemoteCall, checked_options, finish
+from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, RemoteCall, checked_options, exit_as_a_crash, finish
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, RayWorker, RefOrHandle, calling_worker, failure, loss
 from raft_actors.simulation.tasks.retries import Retries
@@ -66,13 +67,15 @@ class SimulatedHandle(RefOrHandle):
         return partial(SimulatedHandle, self._of_actor, self._lifeline)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class _Method:
     _handle: SimulatedHandle
     _name: str
     _options: Mapping[str, Any]
 
     def options(self, **options: Any) -> _Method:
+        if not checked_options(options).keys() <= {"name", "enable_task_events", *self._options}:
+            raise TypeError(f"a method does not take all of the options {list(options)}")
         return _Method(self._handle, self._name, {**self._options, **checked_options(options)})
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -101,14 +104,13 @@ class Actor:
         """The sent calls that have not begun."""
         self._running_count = 0
         self._is_up = self._has_been_up = False
-        self._death: Outcome | None = None
+        self.death: Outcome | None = None
         self.number, self.label = next(self._cluster.numbers), self._cluster.new_label(cls.__name__)
         restarts = Retries(options.get("max_restarts", 0))
         self._task = self._cluster.start_process(self.label, owner, self._serve, restarts, self.die)
         self._cluster.actors[self.label] = self
-        self.full_name = options.get("namespace", owner.namespace), options.get("name")
         if "name" in options:
-            self._cluster.names[self.full_name] = self
+            self._cluster.names[options.get("namespace", owner.namespace), options["name"]] = self
         if options.get("lifetime") != "detached":
             owner.owned[self.die] = None
 
@@ -136,8 +138,8 @@ class Actor:
         for call in self._waiting.pop(caller, []):
             if caller.death is not None:
                 call.end([])
-            elif self._death is not None:
-                call.fail(self._death)
+            elif self.death is not None:
+                call.fail(self.death)
             elif call.missing_argument() is not None or (still_waiting and not self._is_async):
                 still_waiting.append(call)
             elif self._is_up:
@@ -167,11 +169,9 @@ class Actor:
 
     def die(self, reason: str, outcome: Outcome | None = None) -> None:
         """Ends the actor permanently."""
-        if self._death is not None:
+        if self.death is not None:
             return
-        self._death = outcome or loss(ActorDiedError, reason)
-        if self._cluster.names.get(self.full_name) is self:
-            del self._cluster.names[self.full_name]
+        self.death = outcome or loss(ActorDiedError, reason)
         self._creation.end([])
         self._task.cancel(reason)
         self._lose_sent_calls()
@@ -183,10 +183,10 @@ class Actor:
         lost, self._sent, self._is_up = self._sent, [], False
         self._mailbox.clear()
         for call in lost:
-            if self._death is None:
+            if self.death is None:
                 self._retry(call, self._cluster.hop_us())
             else:
-                call.fail(self._death)
+                call.fail(self.death)
 
     # -- in the actor's process ---------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class Actor:
         if self._is_async:
             process.wait_until((creating := process.loop.create_task(self._create())).done, None)
         instance = creating.result() if self._is_async else finish(self._create())
-        self._is_up, self._has_been_up, self._running_count = self._death is None, True, 0
+        self._is_up, self._has_been_up, self._running_count = self.death is None, True, 0
         for caller in list(self._waiting):
             self._send(caller)
         while process.wait_until(lambda: self._mailbox and self._running_count < self._calls_max, None):
@@ -209,7 +209,8 @@ class Actor:
         """A constructor that raises is not tried again."""
         try:
             attributes = {"__module__": self.cls.__module__, **self._code.open()}
-            return await self._creation.invoke(type(self.cls)(self.cls.__name__, (self.cls,), attributes))
+            with exit_as_a_crash():
+                return self._creation.invoke(type(self.cls)(self.cls.__name__, (self.cls,), attributes))
         except NOT_AN_ERROR:
             raise
         except BaseException as error:
@@ -241,11 +242,15 @@ def _bound(cls: type, name: str) -> Any:
 
 def _own_attributes(cls: type) -> dict[str, Any]:
     """Returns what each process copies into a subclass: the methods, with their globals, and the class's containers."""
-    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    members = {name: (base, value) for base in reversed(cls.__mro__) for name, value in vars(base).items()}
     return {
         name: value
-        for name, value in members.items()
-        if inspect.isfunction(value)
-        or isinstance(value, staticmethod | classmethod | property)
-        or (isinstance(value, list | dict | set) and name in vars(cls) and not name.startswith("__"))
+        for name, (base, value) in members.items()
+        if (isinstance(value, FunctionType | staticmethod | classmethod | property) and not _is_imported(base))
+        or (isinstance(value, list | dict | set) and base is cls and not name.startswith("__"))
     }
+
+
+def _is_imported(cls: type) -> bool:
+    """Ray sends such a class by its name, so its methods and their globals need not be picklable."""
+    return cls.__module__ != "__main__" and getattr(sys.modules.get(cls.__module__), cls.__qualname__, None) is cls

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -80,7 +81,9 @@ class RemoteCall:
         """Runs the function that `find` returns. Returns an outcome for each ref, or None if the call is retried."""
         count, may_retry = len(self._refs), True
         try:
-            value = await self.invoke(find())
+            with exit_as_a_crash():
+                value = self.invoke(function := find())
+                value = await value if inspect.iscoroutinefunction(function) else value
             may_retry = False
             if inspect.isgenerator(value):
                 reject(f"the generator that {self.name} returns", "return a list")
@@ -92,18 +95,24 @@ class RemoteCall:
         except BaseException as error:
             return None if may_retry and self.retries.spend_on(error) else [failure(self.name, error)] * count
 
-    async def invoke(self, function: Callable[..., Any]) -> Any:
+    def invoke(self, function: Callable[..., Any]) -> Any:
+        """This is no coroutine, which would turn the function's `StopIteration` into a `RuntimeError`."""
         worker = calling_worker()
         values = [x.open() if isinstance(x, Parcel) else x._for_receiver()(worker)._result() for x in self._arguments]
         split = len(values) - len(self._keywords)
         args, kwargs = values[:split], dict(zip(self._keywords, values[split:], strict=True))
-        try:
-            value = worker.cluster.run_function(worker.process.label, self.name, function, args, kwargs)
-            return await value if inspect.iscoroutinefunction(function) else value
-        except SystemExit:
-            if worker.process.label in worker.cluster.actors:
-                reject("sys.exit in an actor", "call os._exit for a crash, or ray.kill")
-            worker.process.os__exit(1)
+        return worker.cluster.run_function(worker.process.label, self.name, function, args, kwargs)
+
+
+@contextmanager
+def exit_as_a_crash() -> Iterator[None]:
+    try:
+        yield
+    except SystemExit:
+        process = calling_worker().process
+        if process.label in process.ray.actors:
+            reject("sys.exit in an actor", "call os._exit for a crash, or ray.kill")
+        process.os__exit(1)
 
 
 def finish(coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from ray import ObjectRef
 from ray.actor import ActorHandle
@@ -22,7 +22,7 @@ from raft_actors.simulation.ray_calls.calls import RemoteCall, checked_options, 
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Parcel, RayWorker, Ref, calling_worker, loss
 from raft_actors.simulation.tasks.process import TaskProcess
-from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries
+from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries, with_reason
 from raft_actors.simulation.tasks.task import SimulatedTask
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
@@ -39,6 +39,13 @@ PROCESSES_MAX: Final = 2000
 """Each has a thread until the simulation ends."""
 
 
+class _InitResult(ExitStack):
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        reject(f"ray.init().{name}")
+
+
 class VirtualRay:
     """`add_task` takes a label and the further arguments of `SimulatedTask`, and adds that task to `tasks`."""
 
@@ -53,7 +60,7 @@ class VirtualRay:
         self.actors: dict[str, Actor] = {}
         """By label."""
         self.names: dict[tuple[str | None, str | None], Actor] = {}
-        """The living actors, by namespace and name."""
+        """The latest actor of each namespace and name. It may have died."""
         self.drivers: set[str] = set()
         """The labels of the plain functions that have used Ray."""
         self.pids: dict[int, TaskProcess] = {}
@@ -146,7 +153,7 @@ class VirtualRay:
     def _init(self, caller: RayWorker, address: object = None, *, namespace: str | None = None, **ignored: Any) -> Any:
         if namespace is not None and caller.process.label in self.drivers:
             caller.namespace = namespace
-        context = ExitStack()
+        context = _InitResult()
         context.callback(self._shutdown, caller)
         return context
 
@@ -205,15 +212,17 @@ class VirtualRay:
 
     def _get_actor(self, caller: RayWorker, name: str, namespace: str | None = None) -> SimulatedHandle:
         caller.process.wait_until(None, self.hop_us() / SECOND_US)
-        if (actor := self.names.get((namespace or caller.namespace, name))) is None:
-            raise ValueError(f"Failed to look up actor with name {name!r}")
+        if (actor := self.names.get((namespace or caller.namespace, name))) is None or actor.death:
+            error = ValueError(f"Failed to look up actor with name {name!r}")
+            raise error if actor is None else with_reason(error, self._tasks[actor.label].cause_of_death)
         return SimulatedHandle(actor, None, caller)
 
     def _actor_remote(self, caller: RayWorker, factory: Any, args: Any, kwargs: Any, **options: Any) -> SimulatedHandle:
         given = checked_options(options)
         if options.get("name") == "" or (given.get("get_if_exists") and "name" not in given):
             raise ValueError("the actor's name is empty")
-        if (actor := self.names.get((given.get("namespace", caller.namespace), given.get("name")))) is None:
+        actor = self.names.get((given.get("namespace", caller.namespace), given.get("name")))
+        if actor is None or actor.death:
             return Actor(caller, internals.plain_class(factory), args, kwargs, given).first_handle(caller)
         if not given.get("get_if_exists"):
             raise ActorAlreadyExistsError(f"The name {given['name']} is already taken")

@@ -14,6 +14,8 @@ _ENTRANCES: Final = {
     "ray.remote_function:RemoteFunction._remote": "function.remote",
     "ray.actor:ActorClass._remote": "Actor.remote",
     "ray.actor:ActorHandle._actor_method_call": "an actor of a real Ray",
+    "ray.util.client.api:_ClientAPI.call_remote": "an actor of a real Ray",
+    "ray.util.client.api:_ClientAPI._register_callback": "a ref of a real Ray",
     f"{_WORKER}.check_connected": "a connection to Ray",
     "ray._private.state:GlobalState._connect_and_get_accessor": "the tables of Ray's head",
     _NODE: "a node of Ray",

@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 import ray
@@ -509,6 +509,47 @@ def finished_result_outlives_its_owner(log):
     [inner] = ray.get(owner.make.remote())
     ray.kill(owner), time.sleep(3)
     return outcome(inner)
+
+
+@on_ray(7)
+def generic_actor(log):
+    @ray.remote
+    class Box(Generic[TypeVar("T")]):
+        def echo(self, value):
+            return value
+
+    return outcome(Box.remote().echo.remote(7))
+
+
+LIBRARY_LOCK = threading.Lock()
+
+
+class LibraryBase:
+    @staticmethod
+    def is_locked():
+        return LIBRARY_LOCK.locked()
+
+
+@on_ray(False)
+def imported_base_class_is_not_pickled(log):
+    @ray.remote
+    class Derived(LibraryBase):
+        def ask(self):
+            return self.is_locked()
+
+    return outcome(Derived.remote().ask.remote())
+
+
+@on_ray("Task:StopIteration")
+def exhausted_iterator(log):
+    return outcome(ray.remote(lambda: next(iter([]))).remote())
+
+
+@on_ray(["TypeError", "TypeError", 1])
+def options_of_a_method(log):
+    actor = worker(log)
+    options = {"num_cpus": 1}, {"max_retries": 2}, {"name": "ping"}
+    return [attempt(lambda given: ray.get(actor.ping.options(**given).remote()), each) for each in options]
 
 
 # -- the edge of the subset -------------------------------------------------------------------------------------------

@@ -289,6 +289,40 @@ class TestExplore:
 
         assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=16)["out_of_retries"] > 0
 
+    def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
+        def main(is_dropped: bool) -> None:
+            held = [Cell.options(name="cell").remote()]
+            ray.get(held[0].read.remote())
+            if is_dropped:
+                held.clear()
+            time.sleep(1)
+            ray.get_actor("cell")
+
+        assert explore(driving(lambda: main(False)), members=1, runs=40)["out_of_retries"] > 1
+        assert "Failed to look up actor" in str(failure_of(driving(lambda: main(True))))
+
+    @pytest.mark.parametrize("mistake", ["starts after heal", "does not wait"])
+    def test_no_search_passes_if_no_fault_could_hit_a_remote_call(self, mistake: str) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.connect(timeout_s=None).put("a", 1)
+            if mistake == "starts after heal":
+                sim.faults.heal()
+                sim.gather(sim.task(lambda: ray.get(Cell.remote().read.remote())))
+            else:
+                sim.gather(sim.task(lambda: Cell.remote().write.remote(1)))
+
+        with pytest.raises(ConfigError, match="none of their calls ends before"):
+            explore(scenario, members=1, runs=1)
+
+    def test_the_story_has_the_kill_of_a_task_whose_argument_has_failed(self) -> None:
+        def scenario(sim: Sim) -> None:
+            failing, waiting = ray.remote(lambda: 1 / 0), ray.remote(max_retries=1)(lambda _: None)
+            with contextlib.suppress(ZeroDivisionError):
+                sim.gather(sim.task(lambda: ray.get(waiting.remote(failing.remote()))))
+            assert len(sim._tasks["lambda-2"].processes) == 1
+
+        assert re.search(r"lambda-2 +\*\* is killed", str(failure_of(scenario)))
+
     def test_the_same_error_is_a_bug_if_a_retry_was_left(self) -> None:
         """The actor dies with its owner, although the owner restarts."""
 

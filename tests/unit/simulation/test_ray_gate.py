@@ -22,6 +22,7 @@ import ray.util.metrics
 import ray.util.state
 from ray import nodes as imported_nodes
 from ray._common.filters import CoreContextFilter
+from ray.util.client.api import _ClientAPI
 
 from raft_actors import ConfigError, UnsupportedEnvironment, explore, kv, simulate
 from raft_actors.simulation.ray_calls import gate, internals
@@ -93,6 +94,8 @@ def test_each_public_function_is_answered_or_rejected_by_its_name() -> None:
         (lambda: asyncio.run(await_a_real_ref()), "a ref of a real Ray, as in `await ref`"),
         (lambda: ray.get(REAL_REF), "a ref of a real Ray"),
         (lambda: ray.remote(lambda _: 1).remote([REAL_REF]), "a ref or an actor of a real Ray"),
+        (lambda: _ClientAPI().call_remote(None), "an actor of a real Ray"),  # as its handles do under Ray Client
+        (lambda: ray.init().dashboard_url, "ray.init().dashboard_url"),
         (lambda: ray.put(1).binary(), "ObjectRef.binary"),
         (lambda: ray.remote(type("A", (), {})).remote()._actor_id, "an actor's _actor_id"),
         (lambda: ray.remote(concurrency_groups={"io": 1})(type("A", (), {})).remote(), "option concurrency_groups"),
