@@ -74,9 +74,10 @@ class _Method:
     _options: Mapping[str, Any]
 
     def options(self, **options: Any) -> _Method:
-        if not checked_options(options).keys() <= {"name", "enable_task_events", *self._options}:
-            raise TypeError(f"a method does not take all of the options {list(options)}")
-        return _Method(self._handle, self._name, {**self._options, **checked_options(options)})
+        given = checked_options(options)
+        if unknown := given.keys() - {"name", "enable_task_events", *internals.METHOD_OPTIONS}:
+            raise TypeError(f"a method has no option {min(unknown)!r}")
+        return _Method(self._handle, self._name, {**self._options, **given})
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         return self._handle._of_actor.submit(self._handle, self._name, args, kwargs, checked_options(self._options))

@@ -11,7 +11,6 @@ from random import Random
 from typing import Any, Final, NoReturn
 
 from ray import ObjectRef
-from ray.actor import ActorHandle
 from ray.exceptions import ActorAlreadyExistsError, GetTimeoutError, WorkerCrashedError
 
 from raft_actors.simulation.durations import RangeMs, draw_us
@@ -198,7 +197,7 @@ class VirtualRay:
         return ready, [ref for ref in refs if ref not in ready]
 
     def _kill(self, caller: RayWorker, actor: Any, *, no_restart: bool = True) -> None:
-        if not isinstance(actor, ActorHandle):
+        if not type(actor).__name__.endswith("Handle"):  # that of Ray Client is no `ActorHandle`
             raise ValueError(f"ray.kill takes an actor's handle, and not {actor!r:.80}")
         if type(actor) is not SimulatedHandle or self.actors.get((target := actor._of_actor).label) is not target:
             reject("ray.kill of an actor outside this simulation")

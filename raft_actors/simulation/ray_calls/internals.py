@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -15,7 +16,6 @@ _ENTRANCES: Final = {
     "ray.actor:ActorClass._remote": "Actor.remote",
     "ray.actor:ActorHandle._actor_method_call": "an actor of a real Ray",
     "ray.util.client.api:_ClientAPI.call_remote": "an actor of a real Ray",
-    "ray.util.client.api:_ClientAPI._register_callback": "a ref of a real Ray",
     f"{_WORKER}.check_connected": "a connection to Ray",
     "ray._private.state:GlobalState._connect_and_get_accessor": "the tables of Ray's head",
     _NODE: "a node of Ray",
@@ -47,7 +47,10 @@ def entrances() -> list[tuple[Any, str]]:
     found = SIMULATED_CALLS.available()
     if _NODE in found:
         found[_NODE] = found[_NODE].__init__
-    return [(found[name], words) for name, words in _ENTRANCES.items() if name in found]
+    named = [(found[name], words) for name, words in _ENTRANCES.items() if name in found]
+    # The module of Ray Client's refs needs gRPC, which is optional. Unless it has been imported, no such ref exists.
+    client_ref = getattr(sys.modules.get("ray.util.client.common"), "ClientObjectRef", None)
+    return named if client_ref is None else [*named, (client_ref.future, "a ref of a real Ray, as in `await ref`,")]
 
 
 def worker_class() -> type | None:

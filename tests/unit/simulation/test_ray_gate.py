@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -138,6 +139,15 @@ def test_a_thread_that_outlives_its_simulation_stays_behind_the_gate() -> None:
         late = in_a_task(lambda: pool.submit(lambda: has_ended.wait() and ray.put(1)))
         has_ended.set()
         assert isinstance(late.exception(), UnsupportedEnvironment)
+
+
+def test_a_ref_of_ray_client_cannot_be_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray Client needs gRPC, which the tests do not install. `await ref` begins with `ref.future()`."""
+    common = ModuleType("ray.util.client.common")
+    exec("class ClientObjectRef:\n def future(self): pass", vars(common))
+    monkeypatch.setitem(sys.modules, common.__name__, common)
+    with pytest.raises(UnsupportedEnvironment, match="a ref of a real Ray"):
+        in_a_task(common.ClientObjectRef().future)
 
 
 def test_other_threads_and_signatures_stay_as_they_were() -> None:
