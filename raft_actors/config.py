@@ -85,7 +85,8 @@ class RaftConfig:
         calls_in_flight_max: Maximum number of unanswered Ray calls to one follower. When all of them have timed out,
             the leader sends one probe at a time. Default: 6.
         appends_in_flight_max: Maximum number of unanswered, non-empty AppendEntries messages to one follower. A higher
-            value hides latency, and a lower value gives larger batches. Default: 3.
+            value hides latency, and a lower value gives larger batches. Above 3, reads may wait for a follower's slow
+            disk. Default: 3.
         append_bytes_max: Maximum bytes of entries in one AppendEntries message, so that a large message does not delay
             heartbeats for long. Default: 1 MiB.
         append_entries_max: Maximum number of entries in one AppendEntries message. Default: 512.

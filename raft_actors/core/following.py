@@ -2,6 +2,11 @@
 
 Implements the receiver rules of AppendEntries (Raft Fig. 2); step.py calls it for each request. The log's *base* is the
 last compacted entry. replication.py is the leader's side.
+
+Heartbeats during a write. Suppose that the follower is syncing entry 8 when a heartbeat after entry 7 arrives, and that
+a read waits for the reply (reads.py). The reply promises only the follower's term and the entries up to 7. So it waits
+for the term's write, but not for entry 8. A crash cannot undo that promise: `durable_index` counts only the entries
+that a restart would find, even while a truncation or a reset is pending (persistence.py). ADR 1 has the full argument.
 """
 
 from __future__ import annotations
@@ -50,8 +55,8 @@ def _take_entries(state: State, request: AppendEntries, now_ms: int, out: list[E
     """Apply rules 3 and 4 of Fig. 2. Truncates only at a conflict: a late duplicate must not cut off newer entries.
     Returns how many of the request's entries the log holds: all, unless there is no free space for the new ones.
 
-    A request without new entries causes no write, but its reply still waits for the newest write issued: an earlier
-    duplicate of the request may have appended the entries, and that write may still be in flight (effects.py).
+    A duplicate causes no write, but its reply still waits for the newest write issued: the original request may have
+    appended the entries, and that write may still be in flight (effects.py).
     """
     known = state.log.first_conflict(request.entries)
     fresh = request.entries[known:]
@@ -121,6 +126,8 @@ def _reply(
     conflict: EntryId | None = None,
     declined: bool = False,
 ) -> AppendEntriesReply:
+    needs_only_term = success and not request.entries and match_index <= state.durable_index
+    is_writing_log = state.write_seq > max(state.durable_seq, state.hard_state_seq)
     return AppendEntriesReply(
         term=state.current_term,
         success=success,
@@ -129,6 +136,7 @@ def _reply(
         match_index=match_index,
         conflict=conflict,
         beat=request.beat,
+        writing_after=state.durable_index if needs_only_term and is_writing_log else None,
         free_space=state.free_space,
         declined=declined,
     )

@@ -86,6 +86,9 @@ class AppendEntriesReply:
     conflict: EntryId | None
     """On failure: the follower's last entry at or before prev_entry whose term is not above prev_entry's term."""
     beat: int
+    writing_after: LogIndex | None = None
+    """Set if this reply to a heartbeat has not waited for a write (following.py): the follower's durable index. The
+    index acknowledges nothing, because the entries after `match_index` may be another leader's."""
     free_space: FreeSpace | None = None
     """The follower's free space after this request; None: plenty (free_space.py)."""
     declined: bool = False
@@ -143,6 +146,11 @@ class TimeoutNowReply:
 Request: TypeAlias = PreVote | RequestVote | AppendEntries | InstallSnapshot | TimeoutNow
 Reply: TypeAlias = PreVoteReply | RequestVoteReply | AppendEntriesReply | InstallSnapshotReply | TimeoutNowReply
 Message: TypeAlias = Request | Reply
+
+
+def overtakes_write(message: Message) -> bool:
+    """Whether this is a heartbeat's reply that does not wait for the follower's pending writes to its log."""
+    return isinstance(message, AppendEntriesReply) and message.writing_after is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

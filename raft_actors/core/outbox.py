@@ -6,7 +6,7 @@ here, reports each finished write, and sends the messages that these two calls r
 The argument. A peer's promises, votes and acknowledgements, are made by messages. The core
 gives each message the number of the newest write that it may depend on, and the disk completes writes in order. If a
 message leaves only when that write is done, then after any crash the disk still holds everything that any message ever
-sent relied on: no promise can be forgotten. No message has to be examined for what it says.
+sent relied on: no promise can be forgotten. The outbox need not examine what a message says.
 """
 
 from __future__ import annotations

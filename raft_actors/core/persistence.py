@@ -23,7 +23,7 @@ from raft_actors.core.effects import (
     Truncate,
 )
 from raft_actors.core.entries import Entry, SnapshotMeta
-from raft_actors.core.messages import Envelope, Message, Reply, Request
+from raft_actors.core.messages import Envelope, Message, Reply, Request, overtakes_write
 from raft_actors.core.state import PendingWrite, State
 from raft_actors.core.types import LogIndex, MemberId, RequestId, RpcId, WriteSeq
 
@@ -126,5 +126,6 @@ def send_request(state: State, to: MemberId, message: Request, out: list[Effect]
 
 
 def send_reply(state: State, request_id: RequestId, to: MemberId, message: Reply, out: list[Effect]) -> None:
-    """Answer a request. Always after the newest write: whatever the answer promises is then durable."""
-    out.append(SendReply(request_id=request_id, envelope=envelope(state, to, message), after=state.write_seq))
+    """Answer a request. The answer leaves once all that it promises is durable (effects.py)."""
+    after = state.hard_state_seq if overtakes_write(message) else state.write_seq
+    out.append(SendReply(request_id=request_id, envelope=envelope(state, to, message), after=after))

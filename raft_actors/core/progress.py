@@ -31,6 +31,8 @@ class Progress:
     """Requests in flight that advanced or test `next_index`; excludes heartbeats."""
     acked_beat: int = 0
     """Highest read-index round that the member answered (dissertation §6.4)."""
+    writing_after: LogIndex = LogIndex(0)
+    """The durable index that the member last reported during a write."""
     restarted: bool = False
     """Whether the member restarted during this leadership; `match_index` may then be below what it acknowledged."""
     free_space: FreeSpace | None = None
@@ -53,9 +55,20 @@ class Progress:
         return self.acked_beat > 0
 
     def answered(self, rpc_id: RpcId, beat: int, now_ms: int) -> None:
-        """Record what any reply shows: the member is alive, and accepted us as leader in round `beat`."""
+        """Record what a reply shows: the member and its disk work, and it accepted us as leader in round `beat`."""
         self.appends.discard(rpc_id)
         self.last_answer_ms = now_ms
+        self.acked_beat = max(self.acked_beat, beat)
+
+    def answered_while_writing(self, writing_after: LogIndex, beat: int, now_ms: int) -> None:
+        """Record a reply that has not waited for the member's disk. It confirms round `beat`.
+
+        For the check of the quorum, it counts only if the disk has made progress since the previous such reply. So a
+        slow disk keeps us the leader, whereas a hung disk, with which we could commit nothing, does not.
+        """
+        if writing_after != self.writing_after:
+            self.last_answer_ms = now_ms
+        self.writing_after = writing_after
         self.acked_beat = max(self.acked_beat, beat)
 
     def lost(self, rpc_id: RpcId) -> None:

@@ -240,6 +240,11 @@ def handle_follower_reply(
     if reply.match_index > state.log.last.index:
         return DropReason.IMPOSSIBLE_MATCH
     beat = min(reply.beat, leading.beat)
+    is_probe = rpc_id in progress.appends  # only its reply can end a probe, so that reply counts in full
+    if isinstance(reply, AppendEntriesReply) and reply.writing_after is not None and not is_probe:
+        # The reported free space already lacks the entries in the write. free_space.py would subtract them again.
+        progress.answered_while_writing(reply.writing_after, beat, now_ms)
+        return None
     progress.free_space = reply.free_space
     match reply:
         case AppendEntriesReply(success=False, conflict=None):

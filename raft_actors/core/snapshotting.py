@@ -12,13 +12,13 @@ durable:
   entry is touched. The commit index rises to that entry if it was lower.
 - Otherwise the log ends before that entry, or conflicts with it. (A leader's never does.) This peer cannot have
   acknowledged a later entry to a leader of the snapshot's term or later: such a leader holds the snapshot's last entry,
-  and AppendEntries matches the prefix. So the log is reset, and the reset is durable before any reply.
+  and AppendEntries matches the prefix. So the log is reset, and the reset is durable before any later entry is.
 
 A follower replies with its commit index: it may have just installed an older snapshot, and the leader's log may begin
 there. If only the newest snapshot counted, a follower under load would fetch one after another for ever.
 
-Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply
-leaves (`SendReply.after`).
+Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply to
+an offer leaves (`SendReply.after`). A heartbeat's reply may overtake the reset: a restart would redo it from the file.
 
 Compaction stays one snapshot behind. For example, when the snapshot up to entry 2,000 follows one up to entry 1,000,
 the log drops only the entries up to 1,000, so a slow member can still catch up from the log. The log is compacted up to

@@ -276,7 +276,8 @@ def _exit_permanently(me: Any) -> None:
 
 CONCURRENCY_GROUPS: Final = {"raft": 4, "snapshots": 3, "save": 1, "ask": 2, "start": 1, "verify": 3}
 """Threads per group; Ray creates them eagerly and takes this only as a class option. Raft's calls never wait behind
-administrative methods, which are in no group, and those never wait behind a user's many calls of Ruaft's interface."""
+administrative methods, which are in no group, and those never wait behind a user's many calls of Ruaft's interface.
+By default three appends may wait for the disk, which leaves one of Raft's threads to the heartbeats that reads need."""
 
 
 def peer_actor_options(name: str) -> dict[str, Any]:

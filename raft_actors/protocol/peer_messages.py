@@ -68,8 +68,8 @@ _PRE_VOTE_REPLY_FORM: Final = Struct("<QBQ")  # term, granted, campaign
 _REQUEST_VOTE_FORM: Final = Struct("<QQQ")  # term, last term, last index
 _REQUEST_VOTE_REPLY_FORM: Final = Struct("<QB")  # term, granted
 _APPEND_FORM: Final = Struct("<QQQQQqI")  # term, previous term, its index, leader commit, beat, log time, entry count
-_APPEND_REPLY_FORM: Final = Struct("<QBQQQBQQQ")  # term, success, request term, prev, match, conflict?, its id, beat
-
+_APPEND_REPLY_FORM: Final = Struct("<QBQQQBQQQBQ")
+"""Term, success, request term, previous index, match; conflict?, its term and index; beat; writing?, after which."""
 _INSTALL_FORM: Final = Struct("<QQQqIQQQq")
 """Term; last entry's term, index, stamp and read lease; configuration's term and index; beat; log time."""
 _INSTALL_REPLY_FORM: Final = Struct("<QQQQ")  # term, request term, match, beat
@@ -223,6 +223,8 @@ def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
                 conflict.term if conflict else 0,
                 conflict.index if conflict else 0,
                 message.beat,
+                message.writing_after is not None,
+                message.writing_after or 0,
             ) + _encode_free_space(message.free_space, declined=message.declined)
         case InstallSnapshot(term=term, snapshot=meta, beat=beat):
             last, at = meta.last, meta.configuration_id
@@ -304,11 +306,13 @@ def _decode_append_entries(data: bytes, at: int) -> AppendEntries:
 
 def _decode_append_entries_reply(data: bytes, at: int) -> AppendEntriesReply:
     form_end = at + _APPEND_REPLY_FORM.size
-    fields = _unpack_last(_APPEND_REPLY_FORM, data[:form_end], at)
+    *fields, is_writing, writing_after = _unpack_last(_APPEND_REPLY_FORM, data[:form_end], at)
     free_space, declined = _decode_free_space(data[form_end:])
     term, success, request_term, prev_index, match_index, conflicts, conflict_term, conflict_index, beat = fields
     if not conflicts and (conflict_term or conflict_index):
         raise CodecError("conflict fields are set in a reply without a conflict")
+    if not is_writing and writing_after:
+        raise CodecError("a durable index is set in a reply that has waited for the disk")
     return AppendEntriesReply(
         term=Term(term),
         success=boolean_of(success),
@@ -317,6 +321,7 @@ def _decode_append_entries_reply(data: bytes, at: int) -> AppendEntriesReply:
         match_index=LogIndex(match_index),
         conflict=EntryId(conflict_term, conflict_index) if boolean_of(conflicts) else None,
         beat=beat,
+        writing_after=LogIndex(writing_after) if boolean_of(is_writing) else None,
         free_space=free_space,
         declined=declined,
     )

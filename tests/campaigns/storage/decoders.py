@@ -112,6 +112,7 @@ _MESSAGES: Final[tuple[Message, ...]] = (
     _append_entries(command(5, 10), entry(5, 11), entry(5, 12, CONFIGURATION)),
     _reply(None),
     _reply(_AT),
+    replace(_reply(None), writing_after=LogIndex(11)),
     replace(_reply(None), free_space=_ROOM, declined=True),
     InstallSnapshotReply(term=Term(5), request_term=Term(5), match_index=LogIndex(9), beat=3, free_space=_ROOM),
     InstallSnapshot(term=Term(5), snapshot=meta(5, 9), beat=3, log_time_ms=90),

@@ -1,8 +1,8 @@
 """The Raft core sends no promise, and counts no vote or entry of its own, before the write behind it is durable.
 
 Each outgoing message has `after`, the number of the write that it waits for. That is the newest write, except for a
-leader's requests and for pre-votes, which wait only for the term and vote. The tests feed events to one core and check
-its effects; `peer.sync()` reports that writes are durable.
+leader's requests, pre-votes and the replies to heartbeats over durable entries, which wait only for the term and vote.
+The tests feed events to one core and check its effects; `peer.sync()` reports that writes are durable.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class TestRepliesWaitForTheNewestWrite:
     @pytest.mark.parametrize(
         "message",
         [
-            append(1, EntryId(1, 2)),
+            append(1, EntryId(1, 3)),
             append(1, EntryId(1, 2), log_of(1, after=2)),
             append(1, EntryId(1, 9)),
             append(0),
@@ -47,9 +47,9 @@ class TestRepliesWaitForTheNewestWrite:
             RequestVote(term=2, last_entry=EntryId(0, 0)),
             PreVote(term=1, last_entry=EntryId(1, 2), campaign=1),
         ],
-        ids=["heartbeat", "entries", "gap", "earlier term", "vote", "no vote", "pre-vote"],
+        ids=["heartbeat over the write", "entries", "gap", "earlier term", "vote", "no vote", "pre-vote"],
     )
-    def test_every_reply_waits_for_a_pending_write(self, message: object) -> None:
+    def test_a_reply_waits_for_a_pending_write(self, message: object) -> None:
         peer = follower(log=LOG)
         peer.ask(append(1, EntryId(1, 2), log_of(1, after=2)))
         effects = peer.ask(message)  # type: ignore[arg-type]

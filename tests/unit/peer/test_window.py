@@ -6,13 +6,17 @@ overdue, one extra call (a *probe*) is allowed each second.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from raft_actors.core.types import MemberId, RpcId
+from raft_actors.core.types import LogIndex, MemberId, RpcId
 from raft_actors.peer.replication.window import PROBE_INTERVAL_MS, CallKind, CallWindow
+from tests.support.core.builders import append, append_reply
 from tests.support.peer.window import open_calls_to
 
 OPEN_MAX, PENDING_MAX, DEADLINE_MS = 3, 8, 1000
+REPLY = append_reply(append(1), success=True)
 TWO, THREE = MemberId(2), MemberId(3)
 
 
@@ -72,25 +76,31 @@ class TestOvertakenCalls:
         admit(window, 10, 0, to=THREE)
         admit(window, 11, 50)
         admit(window, 12, 50)
-        assert window.take_lost(RpcId(11), 51) == [1, 2, 3]
+        assert window.take_lost(RpcId(11), 51, REPLY) == [1, 2, 3]
         window.ended(RpcId(11))
-        assert window.take_lost(RpcId(12), 51) == []
+        assert window.take_lost(RpcId(12), 51, REPLY) == []
         assert admit(window, 13, 51, kind=CallKind.APPEND)
 
     def test_a_call_that_is_not_slow_for_its_kind_and_size_is_still_awaited(self) -> None:
         window = window_with(2, CallKind.APPEND)
-        assert window.take_lost(RpcId(2), 100) == []
+        assert window.take_lost(RpcId(2), 100, REPLY) == []
         window.ended(RpcId(2))
         window.admit(RpcId(3), TWO, CallKind.APPEND, 100, size_bytes=5_000_000)
         admit(window, 4, 500)
-        assert window.take_lost(RpcId(4), 501) == [1]
+        assert window.take_lost(RpcId(4), 501, REPLY) == [1]
+
+    def test_a_reply_that_has_overtaken_a_write_fails_an_earlier_heartbeat_but_no_append(self) -> None:
+        window = window_with(1, CallKind.APPEND)
+        admit(window, 2, 0)
+        admit(window, 3, 50)
+        assert window.take_lost(RpcId(3), 51, replace(REPLY, writing_after=LogIndex(0))) == [2]
 
     def test_open_calls_stay_bounded_if_only_heartbeats_are_answered(self) -> None:
         window = window_with(0)
         for now_ms in range(0, 500, 10):
             admit(window, now_ms, now_ms, kind=CallKind.APPEND)
             assert admit(window, now_ms + 1, now_ms)
-            window.take_lost(RpcId(now_ms + 1), now_ms + 1)
+            window.take_lost(RpcId(now_ms + 1), now_ms + 1, REPLY)
             window.ended(RpcId(now_ms + 1))
         assert len(window) == PENDING_MAX
 

@@ -109,6 +109,7 @@ messages = st.one_of(
         match_index=u64,
         conflict=st.none() | entry_ids,
         beat=u64,
+        writing_after=st.none() | u64,
     ),
 )
 incarnations = st.builds(Incarnation, directory_id=ids, start_count=u64)
@@ -210,7 +211,8 @@ GOLDEN = [
         "0000000000000000" + "01"
         "0300000000000000"
         "0700000000000000"
-        "0600000000000000",
+        "0600000000000000" + "00"
+        "0000000000000000",
     ),
     (
         InstallSnapshot(
