@@ -31,6 +31,8 @@ class CheckingObserver(Observer):
         """The snapshot file that each member writes, with its contents so far."""
         self._committed: dict[tuple[MemberId, int], int] = {}
         """How many entries were committed when each open read arrived."""
+        self._reached: dict[tuple[MemberId, int], set[DirectoryId]] = {}
+        """For each open read: its member's directory, and those that have received a request from it since."""
 
     def process_started(self, member: MemberId, process: ProcessKind) -> None:
         if process == "peer":
@@ -46,18 +48,24 @@ class CheckingObserver(Observer):
 
     def request_received(self, member: MemberId, request_id: RequestId, envelope: Envelope) -> None:
         self.checks.received(self.members[member], request_id, envelope)
+        for (reader, _), reached in self._reached.items():
+            if self._directories[reader] == envelope.directory_id:
+                reached.add(self._directories[member])
 
     def request_answered(self, member: MemberId, request_id: RequestId, envelope: Envelope | None) -> None:
         self.checks.answered(self.members[member], request_id, envelope)
 
     def read_began(self, member: MemberId, read_id: int) -> None:
         self._committed[member, read_id] = self.checks.committed_count
+        self._reached[member, read_id] = {self._directories[member]}
 
     def read_ended(self, member: MemberId, read_id: int, answer: ReadAnswer | None) -> None:
         committed = self._committed.pop((member, read_id))
+        reached = self._reached.pop((member, read_id))
         if isinstance(answer, ReadAt):
             self.count("read confirmed")
             self.checks.read_confirmed(self.members[member], answer.index, committed)
+            self.checks.read_reached(self.members[member], reached)
         elif answer is not None:
             self.count("read rejected")
 

@@ -158,6 +158,8 @@ def describe(message: Message) -> str:
             return f"InstallSnapshot term={term} last={place(snapshot.last)}"
         case InstallSnapshotReply(term=term, match_index=match_index):
             return f"InstallSnapshotReply term={term} match={match_index}"
+        case AppendEntriesReply(term=term, match_index=match_index, writing_after=int(durable_index)):
+            return f"AppendEntriesReply term={term} match={match_index}, writing after {durable_index}"
         case AppendEntriesReply(term=term, success=True, match_index=match_index):
             return f"AppendEntriesReply term={term} match={match_index}"
         case AppendEntriesReply(term=term, conflict=conflict):

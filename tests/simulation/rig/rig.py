@@ -182,6 +182,10 @@ class Group(SteppedGroup):
         assert self.peer(number).log_writer.waiting, self._failure(f"member {number} writes nothing")
         self._sync(self._member(number), count)
 
+    def sync_snapshot(self, number: int) -> None:
+        """The snapshot that waits at a held disk becomes durable. The writes to the log still wait."""
+        self._write_snapshot_files(self._member(number))
+
     def mark(self, number: int) -> None:
         """This member is idle for long enough to mark its last write as synced."""
         self.peer(number).storage.mark_synced()

@@ -167,9 +167,8 @@ class SteppedGroup(Surroundings):
         for number, member in self.members.items():
             while member.peer and member.peer.log_writer.waiting and number not in self._held_disks:
                 self._sync(member)
-            while member.peer and member.peer.snapshot_writer.waiting and number not in self._held_disks:
-                member.peer.snapshot_writer.begin()
-                self._event(member, lambda engine, writer=member.peer.snapshot_writer: engine.filed(writer.complete()))
+            if number not in self._held_disks:
+                self._write_snapshot_files(member)
             while member.peer and self._links[number].waiting and number not in self._held_applications:
                 self._event(member, lambda _, link=self._links[number]: link.deliver())
             if member.peer and member.peer.attachment.link is None and number not in self._held_applications:
@@ -297,6 +296,11 @@ class SteppedGroup(Surroundings):
             member.arrives(call, flight.data)
             if member.peer is not None:  # it has accepted an invitation
                 self._started(member)
+
+    def _write_snapshot_files(self, member: Member) -> None:
+        while member.peer and member.peer.snapshot_writer.waiting:
+            member.peer.snapshot_writer.begin()
+            self._event(member, lambda engine, writer=member.peer.snapshot_writer: engine.filed(writer.complete()))
 
     def _sync(self, member: Member, count: int | None = None) -> None:
         """Makes the oldest `count` pieces of the log's work durable, by default all, and then tells the engine."""

@@ -106,6 +106,7 @@ DISK_COMMANDS: Final[dict[str, Handler]] = {
     "hold-disk": each(Group.hold_disk),
     "release-disk": each(Group.release_disk),
     "sync": _sync,
+    "sync-snapshot": each(Group.sync_snapshot),
     "mark": each(Group.mark),
     "stop-before-sync": _stop_before_sync,
     "fail-sync": _fail_sync,

@@ -29,6 +29,7 @@ CALLS_IN_A_WORK: Final = 5
 """A crash hits one of this many next system calls. A write makes two, and a new segment or a snapshot more."""
 CALLS_IN_AN_OPEN: Final = 12
 REJECTIONS: Final = (errno.EIO, errno.ENOSPC)
+AMPLE_BYTES: Final = 1 << 40
 
 
 class Disk:
@@ -75,6 +76,15 @@ class Disk:
         if self._files is not None:
             self._files.fail_at = len(self._files.calls) + self._rng.randrange(CALLS_IN_A_WRITE)
             self._files.error = self._rng.choice(REJECTIONS)
+
+    def free(self) -> None:
+        """Another program deletes the files with which it has filled the disk."""
+        self.files.foreign_bytes = 0
+
+    def enlarge(self) -> None:
+        """Gives a disk that could fill ample space."""
+        self.free()
+        self.files.limit(AMPLE_BYTES)
 
     def end(self, works: Sequence[Callable[[], object]], *, power_cut: bool) -> None:
         """Crashes the process during these operations. Each completes fully, partly or not at all."""

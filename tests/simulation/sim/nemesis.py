@@ -306,6 +306,14 @@ class Nemesis(Moments):
         rules = self._world.plan.slow_disk(int(member.member_id), sync_ms)
         self.at_time(self._rng.randint(0, SLOW_SYNCS_MAX * sync_ms * 1000), Trigger(self._end, (rules,)))
 
+    def fill_disk(self) -> None:
+        """Another program takes all free space of one member's disk for a while."""
+        member = self._member()
+        if member.disk.files.counts_files:
+            self._note(f"the disk of {member.member_id} is filled")
+            member.disk.files.fill()
+            self._after_a_while(member.disk.free)
+
     def wipe(self) -> None:
         """Silently replaces a disk by an empty one, provided that a majority keeps its disks."""
         member = self._member()

@@ -64,8 +64,10 @@ FAULTS: Final = (
 )
 """Kinds of faults, each a method of nemesis.py."""
 TRAVELS: Final = ("outrun", "outrun", "outrun", "strike_snapshot", "strike_snapshot", "strike_source")
-FILE_FAULTS: Final = ("reject_write", "stop_while_opening", "damage", "damage_snapshot")
+FILE_FAULTS: Final = ("reject_write", "stop_while_opening", "damage", "damage_snapshot", "fill_disk")
 """The faults that need real log files."""
+SMALL_DISK_BYTES: Final = 128 * 1024
+"""The size of the disks in a world with the fault "fill_disk"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,6 +183,7 @@ CALM: Final[dict[str, Any]] = {
     "administered": False,
     "rates": (RATE_ONE,) * 3,
     "files": False,
+    "disk_bytes": None,
     "codec": True,
     "compare_every": 1024,
     "config": RaftConfig(),
@@ -263,6 +266,7 @@ def draw(rng: random.Random) -> Options:
         fault_every_events=members * rng.choice((8, 20, 40)),
         faults=faults,
         lease_reads=lease_reads,
+        disk_bytes=SMALL_DISK_BYTES if "fill_disk" in faults else None,
     )
 
 

@@ -307,6 +307,13 @@ class TestCommits:
             group.deliver_all()
         assert read.answer is None
 
+    def test_detects_a_read_that_is_answered_before_a_majority_has_heard_from_the_leader(self) -> None:
+        group = group_at_rest()
+        for progress in group.state(1).leading.progress.values():
+            progress.acked_beat = group.state(1).leading.beat + 1
+        with breaks("a majority confirms a read"):
+            group.read(1)
+
 
 class TestDisks:
     def test_detects_a_falling_term_on_disk(self) -> None:

@@ -256,19 +256,16 @@ class Crowded(Simulation):
         self._meddle()
 
     def _meddle(self) -> None:
+        if self.resting:
+            return
         for member in self.everybody():
-            files = member.disk.files
             if member.engine is not None:
                 self.pressures.add(member.engine.capacity.pressure)
-            if self.resting:
-                files.foreign_bytes = 0
-                files.limit(1 << 40)
-            elif files.counts_files and self.rng.random() < 0.3:
-                files.fill()
+            if member.disk.files.counts_files and self.rng.random() < 0.3:
+                member.disk.files.fill()
             elif self.rng.random() < 0.1:
-                files.foreign_bytes = 0
-        if not self.resting:
-            self.timeline.after(self.rng.randint(10_000, 300_000), None, self._meddle)
+                member.disk.free()
+        self.timeline.after(self.rng.randint(10_000, 300_000), None, self._meddle)
 
 
 TINY_BYTES = (32 * 1024, 128 * 1024)

@@ -15,7 +15,7 @@ import pytest
 
 from raft_actors.core.effects import ChangeRejection, TransferEnd
 from tests.simulation.sim.collector import each_seed
-from tests.simulation.sim.options import draw
+from tests.simulation.sim.options import RATE_ONE, SMALL_DISK_BYTES, draw
 from tests.simulation.sim.world import Simulation
 
 pytestmark = [pytest.mark.cpu_only, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -141,4 +141,31 @@ def test_members_crash_while_they_install_snapshots() -> None:
         disk_us=(50_000, 200_000),
         naming_us=(20, 100),
         filing_us=(20, 100),
+    )
+
+
+def test_heartbeats_are_answered_during_every_kind_of_write() -> None:
+    play_until_seen(
+        [
+            "read confirmed",
+            "read answered under a read lease",
+            "heartbeat's reply overtook a truncation",
+            "heartbeat's reply overtook a snapshot's reset",
+            "heartbeat's reply overtook a write with little free space",
+        ],
+        sizes=(3,),
+        spare=0,
+        snapshot_log_bytes=2,
+        faults=("strand_leader", "hit_writing_leader", "hit_writing_leader", "outrun", "fill_disk"),
+        fault_every_us=300_000,
+        fault_every_events=30,
+        administered=False,
+        files=True,
+        disk_bytes=SMALL_DISK_BYTES,
+        disk_us=(50_000, 200_000),
+        naming_us=(20, 100),
+        filing_us=(20, 100),
+        hoarders=(),
+        lease_reads=0.3,
+        rates=(RATE_ONE,) * 3,
     )

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raft_actors.client.operation import PendingBatch
-from raft_actors.core.effects import ChangeRejection, Record, TransferEnd, Truncate
+from raft_actors.core.effects import ChangeRejection, Record, Reset, TransferEnd, Truncate
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.events import ReplyReceived
 from raft_actors.core.messages import (
@@ -23,6 +23,7 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.state import State
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role, Term
+from raft_actors.peer.disk.capacity import Pressure
 from raft_actors.protocol.batches import SessionExpired, WindowExceeded
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
 from tests.support.model.store import CASES
@@ -65,6 +66,10 @@ MUST_BE_SEEN: Final = (
     "batch moved to another session",
     "message held for its write",
     "write synced by a slow disk",
+    "heartbeat's reply overtook a write",
+    "heartbeat's reply overtook a truncation",
+    "heartbeat's reply overtook a snapshot's reset",
+    "heartbeat's reply overtook a write with little free space",
     "stale acknowledgement ignored",
     "conflict hint used",
     "single-member commit",
@@ -174,6 +179,17 @@ class Watch:
             self.count("vote rejected for a stale log")
         elif isinstance(message, PreVote) and answer.term <= message.term:
             self.count("vote rejected by a leader's follower")
+
+    def overtook(self, pending: Sequence[Record], pressure: Pressure) -> None:
+        """A heartbeat's reply leaves while these records are not durable yet."""
+        if pending:
+            self.count("heartbeat's reply overtook a write")
+        if any(type(record) is Truncate for record in pending):
+            self.count("heartbeat's reply overtook a truncation")
+        if any(type(record) is Reset for record in pending):
+            self.count("heartbeat's reply overtook a snapshot's reset")
+        if pending and pressure is not Pressure.OK:
+            self.count("heartbeat's reply overtook a write with little free space")
 
     # -- the rest -----------------------------------------------------------------------------------------------------
 

@@ -251,6 +251,8 @@ class Simulation(World):
             if client.paused:
                 self.timeline.resume(client)
         for member in self.everybody():
+            if self.options.disk_bytes is not None:
+                member.disk.enlarge()
             member.resume()
             if member.old is not None:
                 member.end_peer("ends at last")

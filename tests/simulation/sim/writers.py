@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raft_actors.core.effects import Persist
+from raft_actors.core.effects import Persist, Record
 from raft_actors.errors import StorageFailed
 from raft_actors.peer.daemons.queues import Job
 from raft_actors.peer.engine import PeerEngine
@@ -29,6 +29,12 @@ class FaultyLogWriter(TimedLogWriter):
         disk_bytes = self._world.options.disk_bytes
         if disk_bytes is not None and not process.member.disk.files.counts_files:
             process.member.disk.files.limit(disk_bytes)
+
+    @property
+    def pending_records(self) -> list[Record]:
+        """The records that are being written, or wait for it."""
+        queued = [record for work in self.waiting if isinstance(work, Persist) for record in work.records]
+        return self.writing + queued
 
     def _measure(self) -> None:
         """Reports the disk's usage only in a world whose disks can fill."""

@@ -164,6 +164,19 @@ class Checks:
         if index < committed:
             raise Violation("no stale read", f"member {member.member_id} reads at {index}; {committed} was committed")
 
+    def read_reached(self, member: SimMember, reached: set[DirectoryId]) -> None:
+        """Reports who has heard from a leader between a read's arrival and its answer. That must be a majority.
+
+        This finds a wrong confirmation in any world, whereas a stale index shows only beside a second leader.
+        """
+        voters = self._peers.running[member.member_id].engine.state.configurations.in_force.voters()
+        count = sum(voter.directory_id in reached for voter in voters)
+        if 2 * count <= len(voters):
+            raise Violation(
+                "a majority confirms a read",
+                f"member {member.member_id} answers a read, and has reached {count} of {len(voters)} voters since",
+            )
+
     @property
     def newest_configuration(self) -> Configuration:
         """The newest configuration that any member considers committed."""

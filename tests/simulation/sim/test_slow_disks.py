@@ -1,0 +1,116 @@
+"""A slow disk delays no get and deposes no leader, whereas a hung disk still deposes the leader that needs it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import pytest
+
+import raft_actors
+from raft_actors import kv
+from raft_actors.core.state import State
+from raft_actors.core.types import MemberId
+from raft_actors.protocol.client_messages import Consistency
+
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
+
+HUNG_MS = 600_000
+NO_IDLE_MARKS = raft_actors.RaftConfig(idle_mark_ms=60_000)
+"""A mark's sync just before an append would double the time in which a disk finishes no entry."""
+
+
+class BusyStore:
+    """One client begins a put every 50 ms, however slowly the store answers."""
+
+    def __init__(self, sim: raft_actors.Simulation[kv.Client]) -> None:
+        self.sim = sim
+        self.writer, self.reader = sim.connect(), sim.connect()
+        self.writer.put("key", 0, timeout_s=30)
+        self.reader.get("key")
+        self.leader = sim.faults.pick("leader")
+        self.followers = [member for member in sim._world.members if member != self.leader]
+        self.put_count = 0
+        """How many puts have succeeded."""
+
+    async def write(self, seconds: float) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(round(seconds * 20)):
+                tasks.create_task(self._put(f"key/{number}"))
+                await asyncio.sleep(0.05)
+
+    async def _put(self, key: str) -> None:
+        with suppress(kv.OperationError):
+            await self.writer.aio.put(key, 1)
+            self.put_count += 1
+
+    def slow_down(self, sync_ms: int) -> None:
+        for member in (self.leader, *self.followers):
+            self.sim.faults.slow_disk(member, sync_ms)
+
+    @property
+    def state(self) -> State:
+        """The state of the first leader's core."""
+        engine = self.sim._world.members[MemberId(self.leader)].engine
+        assert engine is not None
+        return engine.state
+
+    def slowest_get_s(self, seconds: float, consistency: Consistency = "linearizable") -> float:
+        until_s, slowest_s = self.sim.now_s + seconds, 0.0
+        while (began_s := self.sim.now_s) < until_s:
+            assert self.reader.get("key", consistency=consistency) == 0
+            slowest_s = max(slowest_s, self.sim.now_s - began_s)
+            self.sim.sleep(0.02)
+        return slowest_s
+
+
+@contextmanager
+def busy_store(seconds: float, members: int = 3) -> Iterator[BusyStore]:
+    with raft_actors.simulate(members, seed=1, config=NO_IDLE_MARKS) as sim:
+        store = BusyStore(sim)
+        writing = sim.spawn(store.write(seconds))
+        yield store
+        sim.faults.heal()
+        sim.gather(writing)
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "lease"])
+@pytest.mark.parametrize(("sync_ms", "seconds"), [(300, 2), (HUNG_MS, 0.9)], ids=["slow", "stalled"])
+def test_a_get_does_not_wait_for_the_disks(sync_ms: int, seconds: float, consistency: Consistency) -> None:
+    with busy_store(seconds) as store:
+        store.slow_down(sync_ms)
+        assert store.slowest_get_s(seconds, consistency) < 0.02
+
+
+def test_an_append_that_waits_for_the_disk_is_not_taken_for_lost() -> None:
+    with busy_store(1) as store:
+        store.sim.sleep(0.3)  # the leader learns that appends are quick
+        store.slow_down(300)
+        for _ in range(10):
+            store.slowest_get_s(0.05)
+            assert store.state.leading is not None
+            assert not store.state.leading.lost_calls
+
+
+def test_slow_disks_keep_their_leader() -> None:
+    """An append may wait for two syncs, and then times out. So only heartbeats show that the followers write."""
+    with busy_store(8) as store:
+        term = store.state.current_term
+        store.slow_down(800)
+        store.sim.sleep(8)
+        assert (store.state.current_term, store.state.leading is not None) == (term, True)
+
+
+def test_a_leader_whose_majority_needs_a_hung_disk_is_replaced() -> None:
+    """The leader of five reaches only two followers, and one of those has a hung disk. The other four can commit."""
+    with busy_store(8, members=5) as store:
+        hung, _, *unreached = store.followers
+        store.sim.faults.slow_disk(hung, HUNG_MS)
+        for member in unreached:
+            store.sim.faults.cut(store.leader, member)
+        store.sim.sleep(1.5)
+        assert store.state.leading is None
+        before = store.put_count
+        store.sim.sleep(6)
+        assert store.put_count > before
