@@ -442,7 +442,7 @@ def sim(rounds: int) -> None:
 @click.option("--seconds", default=20.0, show_default=True, type=click.FloatRange(1), help="Of each load on Ray.")
 def networks(base: str | None, shapes: Sequence[str], seeds: int, seconds: float) -> None:
     """The client under loss, distance and overload, simulated; about 8 minutes a tree. --shape=ray: on Ray."""
-    chosen = shapes or [name for name in TRIALS if name != bad_networks.RAY]
+    chosen = shapes or [name for name in TRIALS if name not in bad_networks.ON_RAY]
     with compared_trees(base) as trees:
         run = bad_networks.run_bad_networks(trees, chosen, seeds, seconds, _say)
     click.echo(f"\n{_text(bad_networks.target_rows(run.results))}\n\n{run.conditions}")

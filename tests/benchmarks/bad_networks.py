@@ -24,6 +24,7 @@ from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
 
 RAY: Final = "ray"
+ON_RAY: Final = frozenset({RAY, "ray-slow-disks"})
 RATE_MUST: Final = 0.9
 OTHER_MUST: Final = 0.85
 
@@ -49,6 +50,25 @@ FAR_TAIL: Final = (
     Row("10 % loss, 4 clients with 2 operations a second each: p99.9, ms", "slow-clients", "p99.9", 2.5, 6),
     Row("20 % loss, 16 clients with 10 operations a second each: p99, ms", "crowd-20", "p99"),
 )
+GETS_BESIDE_PUTS: Final = (
+    Row("syncs of 30 to 50 ms: a get's median, ms", "syncs-40", "get p50", 6, 8),
+    Row("the same for a put", "syncs-40", "put p50"),
+    Row("syncs of 8 to 12 ms: a get's p99, ms", "syncs-10", "get p99", 2.2, 3),
+    Row("the same for a put", "syncs-10", "put p99"),
+    Row("all disks stall for 450 ms every 2 s: a get's p99, ms", "disk-stalls", "get p99", 35, 50),
+    Row("the same for a put", "disk-stalls", "put p99"),
+    *(
+        Row(f"{what}: a {op}'s {name}, ms", trial, f"{op} {figure}")
+        for what, trial in (("fast disks", "fast-disks"), ("fast disks and 10 % loss", "fast-disks-loss"))
+        for op in ("get", "put")
+        for name, figure in (("median", "p50"), ("p99", "p99"))
+    ),
+    Row("syncs of 300 ms and 10 % loss: a get's median, ms", "syncs-300-loss", "get p50"),
+    Row("the same for a put", "syncs-300-loss", "put p50"),
+    Row("on Ray, syncs of 300 ms: a get's median, ms", "ray-slow-disks", "get p50", 10, 17),
+    Row("the same for a put", "ray-slow-disks", "put p50"),
+)
+"""The base of these rows' targets is cb169118, release 3.0.0."""
 ROWS: Final = (
     *FAR_TAIL,
     Row("failed operations of those rows, in all seeds", " ".join(row.trial for row in FAR_TAIL), "failed"),
@@ -97,7 +117,10 @@ ROWS: Final = (
     Row("the same for 20 new puts a second", "long-queue", "steady share", 0.7, 0.95),
     Row("100 idle watchers: Raft calls a second", "idle-watchers", "calls"),
     Row("disks that take 5 to 300 ms: calls", "slow-disks", "calls"),
+    Row("of those, calls with writes", "slow-disks", "write calls"),
     Row("disks that take 100 to 150 ms: calls", "steady-disks", "calls"),
+    Row("of those, calls with writes", "steady-disks", "write calls"),
+    *GETS_BESIDE_PUTS,
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
     Row("a follower fetches 256 MiB under 10 % loss: the slowest seed, s", "snapshot-10", "slowest"),
     Row("the same for 128 MiB under 20 % loss", "snapshot-20", "slowest"),
@@ -121,15 +144,15 @@ def run_bad_networks(
 
     def run(trial: str, seed: int, label: str) -> Turn:
         say(f"{trial}, seed {seed}: {label}")
-        return _in_tree(trees[label], trial, seed, *([seconds] if trial == RAY else []))
+        return _in_tree(trees[label], trial, seed, *([seconds] if trial in ON_RAY else []))
 
     results: Results = {trial: {label: [] for label in trees} for trial in trials}
     runs = list(product(trials, range(seeds), trees))
-    with ThreadPoolExecutor(1 if RAY in trials else os.cpu_count()) as threads:
+    with ThreadPoolExecutor(1 if ON_RAY & set(trials) else os.cpu_count()) as threads:
         for (trial, _, label), turn in zip(runs, threads.map(lambda each: run(*each), runs), strict=True):
             results[trial][label].append(turn)
-    sentences = [f"Simulated figures are medians of {seeds} seeds."] if set(trials) != {RAY} else []
-    if RAY in trials:
+    sentences = [f"Simulated figures are medians of {seeds} seeds."] if set(trials) - ON_RAY else []
+    if ON_RAY & set(trials):
         sentences.append(f"On Ray: {conditions(Size(turns=seeds))}.")
     if BASE in trees:
         sentences.append(f"The base is {commit_of(trees[BASE])}.")

@@ -360,7 +360,33 @@ def slow_disks(disk_ms: tuple[int, int], seed: int) -> Figures:
     with simulated(seed, disk_ms=disk_ms) as trial:
         calls = trial.count_calls()
         trial.steady(10)
-        return {"calls": len(calls)}
+        return {"calls": len(calls), "write calls": calls.count("submit")}
+
+
+def gets_beside_puts(
+    seed: int, *, share: float = 0, stall_s: float = 0, seconds: int = 20, **durations: Any
+) -> Figures:
+    """Eight clients begin 80 operations a second together, at random times: half gets and half puts, on 50 keys.
+    Every 2 s, all disks stall for `stall_s`."""
+
+    async def stall() -> None:
+        for _ in range(seconds // 2):
+            await asyncio.sleep(2 - stall_s)
+            for member in range(3):
+                sim.faults.slow_disk(member, 2000)
+            await asyncio.sleep(stall_s)
+            sim.faults.heal()  # ends the syncs in progress
+
+    with simulated(seed, clients=8, **durations) as trial:
+        sim = trial.sim
+        loads = {op: Load(lambda: sim.now_s, 2 * seed + number) for number, op in enumerate(MIXED)}
+        trial.drop(share)
+        work = [stall()] if stall_s else []
+        for op, load in loads.items():
+            load.key_count = 50
+            work += [load.steady(store, seconds, [op], rate=5, is_random=True) for store in trial.stores]
+        sim.gather(*work)
+        return {f"{op} {name}": value for op, load in loads.items() for name, value in load.latencies().items()}
 
 
 def paused_leader(seed: int) -> Figures:
@@ -444,6 +470,29 @@ def on_ray(seconds: float, seed: int) -> Figures:
         return figures | {f"failover {name}": value for name, value in behind_the_first(loads).items()}
 
 
+def slow_disks_on_ray(seconds: float, seed: int) -> Figures:
+    """One client makes 10 gets a second while another makes 10 puts, and each sync takes 300 ms."""
+    from raft_actors.kv.cli.demo_setup import ray_running
+
+    async def work(seconds: float) -> dict[str, Load]:
+        loads = {op: Load(time.monotonic, 2 * seed + number) for number, op in enumerate(MIXED)}
+        clients = {"put": writer, "get": reader}
+        await asyncio.gather(*(loads[op].steady(clients[op], seconds, [op], rate=10, is_random=True) for op in MIXED))
+        return loads
+
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
+        ray_running(None),
+        kv.start("slow-disks", faults=True, data_dir=folder, start_timeout_s=300) as writer,
+        kv.connect("slow-disks", label="reader") as reader,
+        faults.connect("slow-disks") as inject,
+    ):
+        for member in range(3):
+            inject.slow_disk(member, 300)
+        asyncio.run(work(2))  # until the clients have adapted
+        return {f"{op} p50": load.latencies()["p50"] for op, load in asyncio.run(work(seconds)).items()}
+
+
 async def _failover_on_ray(inject: faults.Faults, number: int) -> Load:
     load = Load(time.monotonic, number)
     with ExitStack() as stack:
@@ -494,10 +543,17 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "idle-watchers": idle_watchers,
     "slow-disks": partial(slow_disks, (5, 300)),
     "steady-disks": partial(slow_disks, (100, 150)),
+    "syncs-40": partial(gets_beside_puts, disk_ms=(30, 50)),
+    "syncs-10": partial(gets_beside_puts, disk_ms=(8, 12)),
+    "disk-stalls": partial(gets_beside_puts, stall_s=0.45),
+    "fast-disks": gets_beside_puts,
+    "fast-disks-loss": partial(gets_beside_puts, share=0.1),
+    "syncs-300-loss": partial(gets_beside_puts, share=0.1, disk_ms=(300, 300)),
     "paused-leader": paused_leader,
     "snapshot-10": partial(lagging_follower, 256, 0.1),
     "snapshot-20": partial(lagging_follower, 128, 0.2),
     "ray": on_ray,
+    "ray-slow-disks": slow_disks_on_ray,
 }
 
 if __name__ == "__main__":
