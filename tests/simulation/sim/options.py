@@ -67,7 +67,7 @@ TRAVELS: Final = ("outrun", "outrun", "outrun", "strike_snapshot", "strike_snaps
 FILE_FAULTS: Final = ("reject_write", "stop_while_opening", "damage", "damage_snapshot", "fill_disk")
 """The faults that need real log files."""
 SMALL_DISK_BYTES: Final = 128 * 1024
-"""The size of the disks in a world with the fault "fill_disk"."""
+"""The size of the disks in a world with the fault "fill_disk". At first, another program takes two thirds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -29,6 +29,8 @@ class FaultyLogWriter(TimedLogWriter):
         disk_bytes = self._world.options.disk_bytes
         if disk_bytes is not None and not process.member.disk.files.counts_files:
             process.member.disk.files.limit(disk_bytes)
+            if "fill_disk" in self._world.options.faults:  # a short world would seldom meet a full disk otherwise
+                process.member.disk.files.foreign_bytes = disk_bytes * 2 // 3
 
     @property
     def pending_records(self) -> list[Record]:
