@@ -172,6 +172,8 @@ def target_rows(results: Results) -> list[dict[str, str]]:
     for row in ROWS:
         if not (measured := [results[trial] for trial in row.trial.split() if trial in results]):
             continue
+        if row.figure not in measured[0][HERE][0]:  # a published run may be older than the row
+            continue
         combine = sum if row.figure.endswith("failed") else max if row.figure == "slowest" else median
         values = {
             label: combine(turn[row.figure] for each in measured for turn in each[label]) for label in measured[0]
