@@ -61,7 +61,7 @@ from raft_actors.protocol.batches import Unreadable
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
-    AttemptKey,
+    Attempt,
     Done,
     Query,
     QueryAnswer,
@@ -265,8 +265,8 @@ class Server:
             return False
         except Exception as failure:  # the file is gone, damaged or unreadable: the peer will name another
             self.is_restoring = False
-            self.show_failure(RESTORING, failure)
             took_s = self._ports.now_s() - began_s  # each attempt may read the whole state
+            self.show_failure(RESTORING, failure, took_s)
             await self._ports.sleep(max(self._restore_backoff.next_pause(), min(took_s, FORGET_S / 2)))
             return False
         self.is_restoring = False
@@ -463,12 +463,14 @@ class Server:
             reply(ANSWER.encode(Unreadable()))
             return
         self._callers.add(attempt.key[0], self._ports.now_ms())
-        answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt.key)
+        answer = self._answerer(reply, ANSWER, self.times["submit"], attempt.command_count, attempt)
         ticket = self._ticket(lambda outcome: answer(outcome, self._apply_began_s))
         try:
             if self.applier is None:
                 self._ended.add(attempt.key)
                 self._waits.end(ticket, self._machine_stopped or application_messages.NotLeader(leader=None))
+            elif (kept := self._slow_attempts.get(attempt, self._cluster_id)) is not None:
+                self._waits.end(ticket, kept)
             else:
                 self.applier.submit(ticket, attempt, self._ports.now_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
@@ -572,7 +574,7 @@ class Server:
         self._deliver()
 
     def _answerer(
-        self, reply: Reply, codec: Codec[Any], times: RequestTimes, count: int, attempt: AttemptKey | None = None
+        self, reply: Reply, codec: Codec[Any], times: RequestTimes, count: int, attempt: Attempt | None = None
     ) -> Callable[..., None]:
         """Returns the callback that ends a call of `count` operations, which begins now. Its `ready_s` is when the
         server got the committed entry or the read index, if the call has waited for one."""
@@ -640,8 +642,8 @@ class Server:
                 link.propose(proposal)
         self._deliver()
 
-    def show_failure(self, activity: str, failure: BaseException) -> str:
+    def show_failure(self, activity: str, failure: BaseException, took_s: float = 0.0) -> str:
         """Shows the exception in `status` at once, and counts it. Returns its text."""
-        self._failures.record(activity, failure)
+        self._failures.record(activity, failure, took_s=took_s)
         self.error = describe(failure)
         return self.error
