@@ -117,6 +117,7 @@ BANS = (
         # A start exchanges a call with its own helper process, through an unnamed file and a pipe.
         # A driver on Ray Client exchanges a call with its own task, whose argument and result Ray unpickles anyway.
         # The rows of a map are such arguments and results too, and never come from the store.
+        # A simulation copies the values of its own process.
         allowed_in=(
             "kv/cli/bench_seeds.py",
             "kv/durable_actors/entities/rows.py",
@@ -126,6 +127,7 @@ BANS = (
             "kv/durable_actors/survival/driver.py",
             "kv/durable_actors/survival/runs.py",
             "raft_actors/cluster/caller/ray_client.py",
+            "raft_actors/simulation/ray_calls/objects.py",
             "raft_actors/cluster/job_environment.py",
         ),
     ),

@@ -15,6 +15,7 @@ from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.kv.errors import LeaseEnded, NotHeld
 from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
+from raft_actors.simulation.tasks.retries import USED_UP
 
 FAULTS_SHOWN_MAX: Final = 4
 ERROR_LINES_MAX: Final = 2
@@ -29,10 +30,18 @@ LEASES_MAY_END: Final = (
     "A pause or a cut can outlast a lease, even with timeout_s=None. Catch raft_actors.OperationError around the "
     "block that holds the lease, and do the work again."
 )
+MAY_NEED_MORE_TIME: Final = (
+    "If the scenario is only long, pass a larger time_limit_s to explore. It then limits every run, so leave time for "
+    "the faults too, as in time_limit_s=3600."
+)
 ONLY_SIMULATED: Final = "This can happen on Ray, but there faults.play cannot kill or pause a task."
 MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
     "check_determinism=False."
+)
+NO_STORY: Final = (
+    "The calls are not listed, because the run went differently while they were noted. Noting takes the repr of each "
+    "argument and result, and wraps the clients' methods."
 )
 DOES_NOT_REPEAT: Final = (
     "The scenario does not repeat itself: a second run with the same seed and faults went differently, so nothing was "
@@ -40,7 +49,7 @@ DOES_NOT_REPEAT: Final = (
 )
 
 
-def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats: bool) -> str:
+def message_of(result: TrialResult, found_in: int, drawn_count: int, story: str, *, repeats: bool) -> str:
     """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
     faults = result.trial.faults
     if not repeats:
@@ -51,12 +60,13 @@ def message_of(result: TrialResult, found_in: int, drawn_count: int, *, repeats:
         headline = "the scenario fails without any fault"
     paragraphs = [headline, _what_failed(result)]
     if faults:
-        lines = [f"  {_in_words(each)}" for each in faults[:FAULTS_SHOWN_MAX]]
+        lines = [f"  {_as_it_went(each, result)}" for each in faults[:FAULTS_SHOWN_MAX]]
         if len(faults) > FAULTS_SHOWN_MAX:
             lines.append(f"  and {len(faults) - FAULTS_SHOWN_MAX} more")
         if any(map(_hits_task, faults)):
             lines.append(ONLY_SIMULATED)
         paragraphs.append("\n".join(["The faults:", *lines]))
+    paragraphs += [story] if story else []
     paragraphs += _advice(result) if repeats else [DOES_NOT_REPEAT]
     paragraphs.append(f"{'To repeat it' if repeats else 'That run'}:\n{code_of(result).rstrip()}")
     return "\n\n".join(paragraphs)
@@ -80,6 +90,8 @@ def _what_failed(result: TrialResult) -> str:
     is_only_the_member = isinstance(error, PeerFailed) and stopped is not None
     if not is_only_the_member:
         lines += _error_lines(error)
+    if type(error).__module__ == "ray.exceptions":  # its first note says which process has died, and why
+        lines += getattr(error, "__notes__", [])[:1]
     if place is not None:
         source = linecache.getline(place.file, place.line).strip()
         where = f"  in {place.function} ({os.path.basename(place.file)}:{place.line})"
@@ -98,7 +110,7 @@ def _advice(result: TrialResult) -> list[str]:
     if isinstance(error, OperationError) and result.trial.faults:
         return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait
-        return ["\n".join(notes[:WAITS_SHOWN_MAX])] if (notes := getattr(error, "__notes__", None)) else []
+        return ["\n".join([*getattr(error, "__notes__", [])[:WAITS_SHOWN_MAX], MAY_NEED_MORE_TIME])]
     return []
 
 
@@ -108,8 +120,21 @@ def _hits_task(entry: Entry) -> bool:
     return call.method in ("kill", "pause") and call.arguments[0] not in ROLES
 
 
+def _as_it_went(entry: Entry, result: TrialResult) -> str:
+    """A task or an actor without retries does not restart."""
+    task = result.sim._tasks.get(NamedEntry.of(entry).arguments[0]) if _hits_task(entry) else None
+    has_stayed_dead = task is not None and task.cause_of_death.endswith(USED_UP)
+    return _in_words(entry).replace("and restarts", "and runs out of retries") if has_stayed_dead else _in_words(entry)
+
+
 def _in_words(entry: Entry) -> str:
-    """Describes one of the faults that faults/random_lists.py draws."""
+    call = NamedEntry.of(entry)
+    is_instant = call.method == "kill" and not call.keywords
+    return f"at {call.start_s:.10g} s{'' if is_instant else f', for {call.length_s:g} s'}: {effect_of(entry)}"
+
+
+def effect_of(entry: Entry) -> str:
+    """Describes one of the faults that a search draws."""
     call = NamedEntry.of(entry)
     node = call.arguments[0] if call.arguments else None
     who = f"the {node}" if node in ROLES else f"{'task' if _hits_task(entry) else 'client'} {node!r}"
@@ -117,7 +142,7 @@ def _in_words(entry: Entry) -> str:
         case "kill" if call.keywords:
             what = f"{who} is killed, and stays down"
         case "kill":
-            return f"at {call.start_s:.10g} s: {who} is killed, and restarts"
+            what = f"{who} is killed, and restarts"
         case "isolate":
             what = f"{who} is cut off, and the messages {'arrive afterwards' if call.keywords['held'] else 'are lost'}"
         case "drop" if "dst" in call.keywords:
@@ -133,7 +158,7 @@ def _in_words(entry: Entry) -> str:
         case _:
             effect = "arrive twice" if call.method == "duplicate" else "are overtaken"
             what = f"{100 * call.arguments[0]:g} % of all messages {effect}"
-    return f"at {call.start_s:.10g} s, for {call.length_s:g} s: {what}"
+    return what
 
 
 def code_of(result: TrialResult) -> str:

@@ -1,8 +1,9 @@
-"""The simulations of the README, the tour and docs/guide/simulation.md print what they say, and find their bugs."""
+"""The simulations of the README, the tour and the guide print what they say, and find their bugs."""
 
 from __future__ import annotations
 
 import ast
+import re
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,16 +11,24 @@ from typing import Any
 import pytest
 
 import raft_actors
-from raft_actors.simulation.explore import shrinking
+from raft_actors.simulation.explore import shrinking, story
 from raft_actors.simulation.explore.report import _in_words
-from tests.support.repository.blocks import DOCS, README, TOUR, each_block
+from raft_actors.simulation.explore.trial import Trial
+from tests.support.repository.blocks import DOCS, README, TOUR, blocks, each_block
+from tests.support.simulation.no_real_ray import allow_ray_init
 
 pytestmark = pytest.mark.long
 
-PAGE = DOCS / "guide" / "simulation.md"
-FIRST, LOAD, TASK, SETTINGS, *BUGS, DELAYS = each_block(PAGE, "python")
-WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = BUGS
-*EARLIER_OUTPUTS, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE, LAST_OUTPUT = each_block(PAGE, "text")
+SIMULATION = DOCS / "guide" / "simulation.md"
+FINDING_BUGS = DOCS / "guide" / "finding-bugs.md"
+WRONG_TILL, RIGHT_TILL, EMAIL, *OTHER_BUGS = each_block(FINDING_BUGS, "python")
+WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = OTHER_BUGS
+TILL_FAILURE, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE = each_block(FINDING_BUGS, "text")
+
+
+@pytest.fixture(autouse=True)
+def _no_real_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    allow_ray_init(monkeypatch)
 
 
 def module_of(code: str) -> dict[str, Any]:
@@ -45,14 +54,16 @@ def test_the_programs_print_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    exec(FIRST + LOAD + TASK + SETTINGS + DELAYS, {})
+    exec(blocks(SIMULATION, "python"), {})
     printed = [line.rstrip() for line in capsys.readouterr().out.splitlines()]
-    assert printed == "".join([*EARLIER_OUTPUTS, LAST_OUTPUT]).splitlines()
+    assert printed == blocks(SIMULATION, "text").splitlines()
 
 
 @pytest.mark.parametrize(
     ("test", "said"),
     [
+        ("test_till", r"in one_payment "),
+        ("test_email", "is sent twice"),
         ("test_retries", "is logged twice"),
         ("test_lock", "is lost"),
         ("test_workers", "a job is lost"),
@@ -63,14 +74,30 @@ def test_each_bug_is_found(test: str, said: str, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
     monkeypatch.setattr(raft_actors, "explore", partial(raft_actors.explore, check_determinism=False), raising=False)
     with pytest.raises(raft_actors.Counterexample, match=f"(?m){said}"):
-        module_of(WRONG_FUNCTIONS + TESTS + WRONG_WORKER + BANK)[test]()
+        module_of(WRONG_TILL + EMAIL + WRONG_FUNCTIONS + TESTS + WRONG_WORKER + BANK)[test]()
 
 
-@pytest.mark.parametrize("output", [LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE], ids=["log", "worker", "bank"])
+@pytest.mark.parametrize(
+    "output", [TILL_FAILURE, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE], ids=["till", "log", "worker", "bank"]
+)
 def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) -> None:
     """Which faults remain, and whether the page's seed still fails, changes with the timing of any message."""
     faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
     assert "\n  ".join(["The faults:", *map(_in_words, faults)]) in output
+
+
+@pytest.mark.parametrize(
+    ("code", "output"),
+    [(WRONG_TILL, TILL_FAILURE), (f"{WRONG_FUNCTIONS}\n\n{TESTS}", LOG_FAILURE), (WRONG_WORKER, WORKER_FAILURE)],
+    ids=["till", "log", "worker"],
+)
+def test_the_pages_faults_give_the_story_that_it_shows(code: str, output: str) -> None:
+    module: dict[str, Any] = {"__name__": "test_log"}
+    exec(compile(code, re.findall(r"test_\w+\.py", output)[0], "exec"), module)
+    faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
+    scenario = module[output.rsplit(maxsplit=1)[-1].removesuffix("(sim)")]
+    _, steps = story.run_with_story(Trial(scenario=scenario, seed=0, options={}, faults=faults), None)
+    assert re.sub(r"[\d. ]+", " ", story.text_of(steps)) in re.sub(r"[\d. ]+", " ", output), "apart from the numbers"
 
 
 def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,6 +105,7 @@ def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
         raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False
     )
     bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
-    module = module_of(WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
-    for test in ("test_retries", "test_lock", "test_workers", "test_bank"):
+    on_ray = WRONG_TILL + RIGHT_TILL + EMAIL.replace("@ray.remote", "@ray.remote(max_retries=0)")
+    module = module_of(on_ray + WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
+    for test in ("test_till", "test_email", "test_retries", "test_lock", "test_workers", "test_bank"):
         module[test]()

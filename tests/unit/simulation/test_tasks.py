@@ -193,7 +193,7 @@ class TestFaults:
         assert list(sim.run.ops["op"]).count("add") == 1
 
     def test_it_starts_again_however_often_and_leaves_nothing_behind(self) -> None:
-        @ray.remote(max_retries=0)
+        @ray.remote
         def worker() -> None:
             if kv.connect().counter("starts").add() <= 20:
                 sim.faults.kill("ann", 0)
@@ -369,7 +369,7 @@ class TestMistakes:
         ("mistake", "error", "said"),
         [
             (lambda sim: sim.task(awaiting([])), TypeError, "not a function"),
-            (lambda sim: sim.task(ray.remote(CorrectBank)), TypeError, "its plain class"),
+            (lambda sim: sim.task(ray.remote(CorrectBank)), TypeError, "creates it and calls it"),
             (lambda sim: sim.task(ray.remote(blocking).options(num_cpus=0)), TypeError, "without .options"),
             (lambda sim: sim.task(print, kv.Client("jobs")), ConfigError, "not simulated"),
             (lambda sim: sim.task(int, label="leader"), ConfigError, "for a member"),
