@@ -34,7 +34,7 @@ MAY_NEED_MORE_TIME: Final = (
     "If the scenario is only long, pass a larger time_limit_s to explore. It then limits every run, so leave time for "
     "the faults too, as in time_limit_s=3600."
 )
-ONLY_SIMULATED: Final = "This can happen on Ray, but there faults.play cannot kill or pause a task."
+ONLY_SIMULATED: Final = "This can happen on Ray too, but only a simulation can aim a kill or a pause at a task."
 MAY_NEED_A_PATCH: Final = (
     "The other processes import the class's module again. If the class needs a patch of your test, pass "
     "check_determinism=False."

@@ -164,7 +164,7 @@ def _counterexample(
             # If the first run itself has failed, the recorded run below is the only check that it needs.
             repeats = found is first or (_is_same(found, found.trial.run()) and _is_same(first, calm.run()))
             if repeats:
-                for simpler in shrink(found, length_s, lambda left: show(f"shrinking: down to {left} of the faults")):
+                for simpler in shrink(found, length_s, lambda left: show(f"shrinking: {left} of the faults left")):
                     best = simpler
                 if best.trial.options != calm.options:  # the message shows frequent snapshots only if they matter
                     plainer = replace(best.trial, options=calm.options).run()
