@@ -59,6 +59,8 @@ nav:
       - performance.md
       - Faults and latencies:
           - guide/simulation.md
+          - guide/finding-bugs.md
+          - reference/ray-in-a-simulation.md
           - guide/fault-experiments.md
           - guide/fault-injection.md
           - guide/analysing-a-run.md

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import signal
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from enum import Enum
 from functools import partial
+from os import getpid, kill
 from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -30,7 +32,8 @@ from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.kv import cpython
 from raft_actors.kv.client import Client
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US, SimulatedLoop
-from raft_actors.simulation.places import deepest_place
+from raft_actors.simulation.places import Place, deepest_place
+from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.tasks import replacements
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, Act
 from raft_actors.simulation.virtual_time import VirtualTime, duration_us
@@ -73,13 +76,23 @@ class TaskProcess:
         label: The task's.
         main: Runs the user's function, in this process's thread.
         connect: Returns a client for this process. It gets the process, the client's class and its options.
+        ray: The simulation's `VirtualRay`, which answers the process's Ray calls.
     """
 
     def __init__(
-        self, time: VirtualTime, label: str, main: Callable[[TaskProcess], object], connect: Callable[..., Any]
+        self,
+        time: VirtualTime,
+        label: str,
+        main: Callable[[TaskProcess], object],
+        connect: Callable[..., Any],
+        ray: Any,
     ) -> None:
         self._time = time
         self.label = label
+        self.ray = ray
+        self.pid = getpid()
+        """The process of a remote call gets one of its own."""
+        self.at_kill: list[Callable[[], object]] = []
         self._connect = connect
         self._clients: list[Any] = []
         self.loop = SimulatedLoop(self, time.require_thread)  # type: ignore[abstract]  # it has no sockets
@@ -97,16 +110,20 @@ class TaskProcess:
         self._thread = threading.Thread(target=self._run_thread, name=f"raft-task-{label}", daemon=True)
         self._thread.start()
         self.after(0, main, self)
+        time.on_process_start(label)
 
     @property
     def is_alive(self) -> bool:
         return self._phase is _Phase.ALIVE
 
     def describe_wait(self) -> str:
-        """Says at which line the function is. Between two turns, a coroutine's line says more than `asyncio.run`."""
+        return "in a call of the store" if (place := self.waiting_place()) is None else f"at {place}"
+
+    def waiting_place(self) -> Place | None:
+        """Returns the line at which the function is. Between turns, a coroutine's line says more than `asyncio.run`."""
         own = [deepest_place(cpython.stack_of(self._thread))]
         places = own if self._has_turn else [*self.loop.waiting_places(), *own]
-        return next((f"at {place}" for place in places if place is not None), "in a call of the store")
+        return next((place for place in places if place is not None), None)
 
     # -- faults, and the end ------------------------------------------------------------------------------------------
 
@@ -121,6 +138,8 @@ class TaskProcess:
         if self.is_alive:
             self._phase = _Phase.KILLED
             self.errors += self.loop.take_errors()
+            for act in self.at_kill:
+                act()
 
     def end(self) -> None:
         """Unwinds the stack and closes the clients. Only now do the `finally` blocks of a killed function run."""
@@ -186,6 +205,24 @@ class TaskProcess:
     def time_monotonic(self) -> float:
         return self.now_us / SECOND_US
 
+    def os__exit(self, status: int) -> None:
+        self._require_alive()
+        self.ray.crash(self, "crashes")
+        self.wait_until(None, None)
+
+    def os_getpid(self) -> int:
+        return self.pid
+
+    def os_kill(self, pid: int, number: int) -> None:
+        if (target := self if pid == self.pid else self.ray.pids.get(pid)) is not None and number == signal.SIGKILL:
+            self._require_alive()
+            self.ray.crash(target, "is killed by os.kill")
+            self.wait_until(None, 0)  # this process may be dead now
+        elif pid in self.ray.pids:
+            gate.reject("a signal to a task or an actor, other than SIGKILL,")
+        else:
+            kill(pid, number)
+
     def asyncio_run(self, main: Coroutine[Any, Any, T], **ignored: Any) -> T:
         """Like its namesake, it cancels the other coroutines at the end."""
         if cpython.running_loop() is not None:
@@ -249,6 +286,7 @@ class TaskProcess:
         """The process outlives its function, like a worker of Ray. So it still renews a lease that was left open."""
         this_thread.task = self
         this_thread.rejects_real_clients = True
+        this_thread.note_misuse = self._time.note_misuse
         self._time.task_threads[threading.get_ident()] = self
         self._await_turn()
         while not self._is_ending:
