@@ -256,7 +256,7 @@ class TestAiming:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(schedule, "draw_aimed", draw_both_kills)
             failure = failure_of(scenario, members=1)
-        assert "task 'ann' is killed, and restarts\nThis can happen on Ray, but" in str(failure)
+        assert "task 'ann' is killed, and restarts\nThis can happen on Ray too, but" in str(failure)
         with pytest.raises(AssertionError, match="2 == 1"):
             exec(failure.code, {"scenario": scenario})
 
