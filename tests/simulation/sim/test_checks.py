@@ -286,6 +286,13 @@ class TestCommits:
         with breaks("who committed it answers"):
             group.checks.done(1, term, group.state(number).directory_id, f"application {number}")
 
+    def test_only_the_application_that_has_answered_may_repeat_that_beside_another_directory(self) -> None:
+        group = group_at_rest()
+        group.checks.done(1, 1, group.state(1).directory_id, "application 1")
+        group.checks.done(1, 1, group.state(2).directory_id, "application 1")
+        with breaks("who committed it answers"):
+            group.checks.done(1, 1, group.state(2).directory_id, "application 2")
+
     def test_detects_an_old_leader_acknowledging_the_next_leaders_commit(self) -> None:
         """The next leader's application may lag, and answer a lease read without that write."""
         group = group_at_rest()

@@ -36,6 +36,7 @@ class Commits:
         self._disks = disks
         self.nodes: list[Node] = [tree.root]
         """By index, from the root on."""
+        self._answered: set[tuple[str, int, int]] = set()
         self.leaders: dict[int, Leader] = {}
         """By term."""
         self.newest_led = 0
@@ -135,6 +136,8 @@ class Commits:
 
     def answered(self, index: int, term: int, directory_id: DirectoryId, member: str) -> None:
         """The application beside this directory's peer says that the batches of this entry are done."""
+        if (member, index, term) in self._answered:
+            return  # a kept answer, as true as a delayed reply, even if the peer has been wiped since
         leader = self.leaders.get(term)
         if leader is None or leader.directory_id != directory_id or self.term_of(index) != term:
             raise Violation(
@@ -142,6 +145,7 @@ class Commits:
                 f"{member} says that {term}/{index} is done; {leader.member if leader else 'no member'} led that term, "
                 f"and it was committed in term {self.term_of(index)}",
             )
+        self._answered.add((member, index, term))
 
     def acknowledged(self, index: int, term: int, what: str) -> None:
         """A client was told that its write stands at (index, term)."""
