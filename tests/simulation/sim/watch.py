@@ -121,7 +121,7 @@ MUST_BE_SEEN: Final = (
 
 _CHECK_QUORUM: Final = "voters answered lately"
 """A part of the reason that a leader without a quorum gives for stepping down (core/election.py)."""
-_APPLICATION: Final = "its application is away"
+_APPLICATION: Final = "its server is away"
 """A part of the reason that a leader without an application gives (raft_actors/peer/engine.py)."""
 
 Observed: TypeAlias = tuple[Term, LogIndex | None]
