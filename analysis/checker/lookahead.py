@@ -56,7 +56,7 @@ class Goal:
 
 
 class Lookahead:
-    """The reads of one key that show a value, and its writes with a known version, each sorted by version."""
+    """An index of one key's calls, by version: the reads that returned a value, and the writes of known version."""
 
     def __init__(self, calls: Sequence[Call], ranks: Sequence[int], bodies: Bodies) -> None:
         """`ranks` has each call's place among the writes with a known version, or -1."""
@@ -105,7 +105,7 @@ def _overwrites(write: Call) -> bool:
 
 
 def bodies_read(calls: Iterable[Call]) -> Bodies:
-    """Rebuilds the values that the reads of one key have returned, as far as their fingerprints confirm them.
+    """Reconstructs the value that each read of one key returned. A value counts only if its fingerprint matches.
 
     A read's `new_bytes` are its whole value, or what it has beyond a shorter value that was read. A value that only
     grows needs one buffer for all its reads.

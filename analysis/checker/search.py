@@ -71,8 +71,8 @@ CLOCK_EVERY: Final = 1024
 TURN_STEPS_PER_CALL: Final = 10
 """A pass's turn has this many steps for each call. Most keys are decided in the first turn, and so by one pass."""
 STATES_MAX: Final = 1_000_000
-"""Maximum visited nodes and values that one key's search may keep, beyond those of a single walk through its calls. The
-operating system may kill a process that asks for too much before Python can raise MemoryError."""
+"""The memory limit of one key's search, as a number of stored nodes and values. The first pass through the key's calls
+does not count. Without a limit, the operating system could kill the process before Python raises MemoryError."""
 STATE_BYTES: Final = 400
 """The search needs about this many bytes for each node or value that it keeps."""
 MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
@@ -624,7 +624,8 @@ class _Walk:
                 yield None
                 if not goal.is_binding:
                     invisible.setdefault((call.op, appends_as(call.value), call.if_version), []).append(group)
-        # The untracked calls of one list all lead to the same node. A later read is least likely to need the oldest.
+        # Within one list, every untracked call leads to the same search node, so trying one call is enough.
+        # Try the oldest call, because a later read is least likely to need that one.
         for groups in invisible.values():
             groups.reverse()
             if untracked := [group for group in groups if group not in self._tracked]:

@@ -25,7 +25,10 @@ from raft_actors.analysis.checker.history import (
 
 
 def has_impossible_size(calls: Sequence[Call], *, begins_empty: bool) -> bool:
-    """Whether the sizes prove that one key's calls have no order. `calls` are sorted by invocation."""
+    """Whether the value sizes alone prove that a key's history is not linearizable.
+
+    `calls` are sorted by invocation time.
+    """
     known = sorted((call for call in calls if _version(call)), key=lambda call: (_version(call), call.op is Op.GET))
     others = [call for call in calls if call.op is not Op.GET and not _version(call)]
     appends = [call for call in others if call.op is Op.APPEND and call.outcome is Outcome.UNKNOWN]

@@ -182,14 +182,14 @@ class SnapshotManager:
     def needs_entry(self) -> bool:
         """Whether the log is too short for the renewed snapshot that is due."""
         after = self._renew_after
-        if after is None or self._is_directory_gone:
+        if after is None or self._why_no_directory:
             return False
         return self._state.log.last.index <= max(after, self._stored_index)
 
     @property
-    def _is_directory_gone(self) -> bool:
-        """Such a member begins no write of its own: a log write would end it, and the state in its memory."""
-        return self.loss is not None and self.loss.is_directory_gone
+    def _why_no_directory(self) -> str | None:
+        """Why the data directory is not at its path, or None. Without it, a log write would end this member."""
+        return self.loss.why if self.loss is not None and self.loss.is_directory_gone else None
 
     # -- starting a job -----------------------------------------------------------------------------------------------
 
@@ -214,8 +214,8 @@ class SnapshotManager:
 
     def want(self, number: int, index: LogIndex) -> None:
         """Request a snapshot up to at least `index`, however small the log. Calls `save_ended`, now or later."""
-        if self.loss is not None and self._is_directory_gone:
-            self._ports.save_ended(number, NotSaved(why=self.loss.why))
+        if why := self._why_no_directory:
+            self._ports.save_ended(number, NotSaved(why=why))
         elif index <= self._stored_index:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
@@ -236,8 +236,8 @@ class SnapshotManager:
         if job is not None:
             if (why := job.supervise(now_ms)) is not None:
                 self._give_up(job, why, now_ms)
-        elif self.loss is not None and self._is_directory_gone:
-            self._not_saved(self.loss.why)
+        elif why := self._why_no_directory:
+            self._not_saved(why)
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's server is away, or states are being compared; ask again")

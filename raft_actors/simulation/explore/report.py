@@ -49,7 +49,7 @@ DOES_NOT_REPEAT: Final = (
 )
 
 
-def message_of(result: TrialResult, found_in: int, drawn_count: int, story: str, *, repeats: bool) -> str:
+def format_counterexample(result: TrialResult, found_in: int, drawn_count: int, story: str, *, repeats: bool) -> str:
     """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
     faults = result.trial.faults
     if not repeats:

@@ -19,10 +19,16 @@ from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
-from raft_actors.simulation.explore.report import NO_STORY, code_of, code_of_search, message_of, message_of_flaw
+from raft_actors.simulation.explore.report import (
+    NO_STORY,
+    code_of,
+    code_of_search,
+    format_counterexample,
+    message_of_flaw,
+)
 from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
-from raft_actors.simulation.explore.story import frame_of, run_with_story, text_of
+from raft_actors.simulation.explore.story import frame_of, run_and_log_calls, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
 
@@ -108,7 +114,7 @@ def _search(
         if (flaw := applied.find_flaw(state_machine)) is not None:
             code = code_of_search(calm, calm.seed // (RUNS_MAX + 1))
             message = message_of_flaw(flaw, code)
-            recorded, steps = run_with_story(calm, record_dir)
+            recorded, steps = run_and_log_calls(calm, record_dir)
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     effective, out_of_retries, has_hit_a_task = Counter[str](), 0, False
@@ -172,7 +178,7 @@ def _counterexample(
                 show("shrinking: the lengths of the faults")
                 for shorter in shorten(best):
                     best = shorter
-                recorded, steps = run_with_story(best.trial, record_dir)
+                recorded, steps = run_and_log_calls(best.trial, record_dir)
                 if _is_same(best, recorded):  # the earlier error's traceback has none of the story's wrappers
                     best, story, frame = recorded._replace(error=best.error), text_of(steps), frame_of(steps)
                 elif repeats := _is_same(best, recorded := best.trial.run(record_dir)):
@@ -182,7 +188,7 @@ def _counterexample(
     except KeyboardInterrupt as interruption:
         interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best)}")
         raise
-    message = message_of(best, number, len(found.trial.faults), story, repeats=repeats)
+    message = format_counterexample(best, number, len(found.trial.faults), story, repeats=repeats)
     faults = list(best.trial.faults)
     error = Counterexample(message, code=code_of(best), faults=faults, runs=number, run=_run_of(best), story=frame)
     error.__cause__ = best.error

@@ -31,7 +31,7 @@ LONG_CALL_S: Final = 0.05
 COLUMNS: Final = ("began_s", "ended_s", "kind", "who", "file", "line", "what", "result", "error")
 
 
-def run_with_story(trial: Trial, record_dir: str | None) -> tuple[TrialResult, list[StoryStep]]:
+def run_and_log_calls(trial: Trial, record_dir: str | None) -> tuple[TrialResult, list[StoryStep]]:
     logs: list[StepLog] = []
 
     def observed(sim: Simulation[Any]) -> object:

@@ -215,11 +215,11 @@ def several_returns(log):
 @on_ray(([5, True, 5, 5], True, "found"))
 def top_level_and_nested_refs(log):
     @ray.remote
-    def look(top, nested, *, named):
+    def inspect_arguments(top, nested, *, named):
         return top, isinstance(nested[0], ray.ObjectRef), ray.get(nested[0]), named, nested[0]
 
     ref = ray.put(5)
-    *seen, back = ray.get(look.remote(ref, [ref], named=ref))
+    *seen, back = ray.get(inspect_arguments.remote(ref, [ref], named=ref))
     return seen, back == ref, {ref: "found"}.get(back)
 
 
@@ -694,14 +694,14 @@ def built_in_methods_of_an_actor(log):
 @on_ray(True, is_simulated=False)
 def clean_up_when_the_handle_is_dropped(log):
     @ray.remote
-    class Tidy:
+    class ActorWithShutdownHook:
         def __ray_shutdown__(self):
             log.add("tidied")
 
         def ping(self):
             pass
 
-    ray.get(Tidy.remote().ping.remote())
+    ray.get(ActorWithShutdownHook.remote().ping.remote())
     return log.until("tidied", limit_s=5)
 
 

@@ -96,7 +96,7 @@ def test_the_pages_faults_give_the_story_that_it_shows(code: str, output: str) -
     exec(compile(code, re.findall(r"test_\w+\.py", output)[0], "exec"), module)
     faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
     scenario = module[output.rsplit(maxsplit=1)[-1].removesuffix("(sim)")]
-    _, steps = story.run_with_story(Trial(scenario=scenario, seed=0, options={}, faults=faults), None)
+    _, steps = story.run_and_log_calls(Trial(scenario=scenario, seed=0, options={}, faults=faults), None)
     assert re.sub(r"[\d. ]+", " ", story.text_of(steps)) in re.sub(r"[\d. ]+", " ", output), "apart from the numbers"
 
 
