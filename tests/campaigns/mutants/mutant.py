@@ -7,8 +7,8 @@ A patch file is a unified diff below a header with these lines:
     Broken:   one sentence that says what the patched code does wrong
     In:       the functions that the patch changes; a test fails if the patch applies anywhere else
     Catcher:  what must find the bug: `sim`, `storage CAMPAIGN`, `archives KIND`, or `pytest FILE::TEST` with a test in
-              tests/simulation or tests/campaigns. Durable actors and the analysis have no simulation,
-              so their tests without Ray count too
+              tests/simulation or tests/campaigns. No simulation runs durable actors, the analysis, or the archive's
+              calls on a peer, so their tests without Ray count too
     Note:     optional
 """
 
@@ -27,7 +27,7 @@ _WORDS: Final = ("Class", "Broken", "In", "Catcher", "Note")
 _CLASS: Final = re.compile(r"([A-G]|schedule )(\d{1,2})|own")
 _CATCHER: Final = re.compile(
     r"sim|storage (crashes|damage|io-errors|fuzz)|archives \w+"
-    r"|pytest tests/(simulation|campaigns|unit/kv/durable_actors|unit/analysis)/\S+"
+    r"|pytest tests/(simulation|campaigns|unit/kv/durable_actors|unit/analysis|unit/archive/member)/\S+"
 )
 _FILE: Final = re.compile(r"^--- a/(\S+)", re.MULTILINE)
 

@@ -30,7 +30,7 @@ LOADED = (
     "ray._private.workers.default_worker",
     "raft_actors.faults.injector",
     "raft_actors.cluster.keeper.actor",
-    "raft_actors.peer.actor",
+    "raft_actors.archive.member.actor",
     "raft_actors.kv.server.actor",
     "raft_actors.kv.lifecycle",
     "raft_actors.kv.recipes.transaction",

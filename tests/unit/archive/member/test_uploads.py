@@ -10,19 +10,22 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import pytest
 
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.formats import Owner
 from raft_actors.archive.layout import Generation
+from raft_actors.archive.member.control import ArchiveRow
+from raft_actors.archive.member.extension import ArchiveExtension
+from raft_actors.archive.member.peer import ArchivingPeer
 from raft_actors.archive.owners import create_owner_marker
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.uploading.snapshots import _SnapshotUpload
 from raft_actors.config import ArchiveOptions
-from raft_actors.core.types import LogIndex, MemberId, Role
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Role
 from raft_actors.errors import BucketError, FlushFailed, PeerFailed, SnapshotDamaged, Superseded
 from raft_actors.peer.environment import Done, PeerOptions
 from raft_actors.peer.maintenance import MaintainablePeer
@@ -33,7 +36,7 @@ from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.simulation.member.memory_storage import MemorySnapshot, MemoryStorage
 from tests.simulation.rig.disks import GROUP, directory_id
 from tests.support.peer.running import LONG_S, QUICK, Application, wait_for
-from tests.unit.peer.node import ATTACH, Node, genesis, runtime_of, wait_for_state
+from tests.unit.peer.node import ATTACH, ONE, Node, error_of, genesis, runtime_of, wait_for_state
 
 CONFIG = replace(
     QUICK,
@@ -68,14 +71,17 @@ class Gate:
 
 
 class Member(Node):
-    """A node, its peer's transport, and its processes."""
+    """A node, its `MarkerFiles`, its peer's transport, and its processes."""
 
     def __init__(self, group: Group, number: int) -> None:
         super().__init__(genesis(1, 2, 3))
         self.disk.directory_id = directory_id(number)
         self.group, self.id = group, MemberId(number)
-        self.peer: MaintainablePeer | None = None
+        self.peer: ArchivingPeer | None = None
         self.application = Application()
+        self.superseded: str | None = None
+        self.counted: str | None = None
+        self.earlier_starts: dict[str, EntryId] = {}
 
     def open_storage(self, reading: object = None) -> MemoryStorage:
         return MemoryStorage.open(self.disk, group=GROUP, member_id=self.id)
@@ -85,6 +91,26 @@ class Member(Node):
 
     def open_bucket(self, uri: str, options: Mapping[str, str]) -> Gate:
         return self.group.gate
+
+    def dropped_archive(self) -> str | None:
+        return None
+
+    def record_start(self, last: object) -> dict[str, EntryId]:
+        return self.earlier_starts
+
+    def superseded_reason(self) -> str | None:
+        return self.superseded
+
+    def write_superseded(self, reason: str) -> None:
+        if self.unwritable is not None:
+            raise self.unwritable
+        self.superseded = reason
+
+    def restorable_id(self) -> str | None:
+        return self.counted
+
+    def write_restorable_mark(self, pending_id: str) -> None:
+        self.counted = pending_id
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
         peer, name = self.group.members[to].peer, method if method in OWN_METHODS else "receive"
@@ -97,8 +123,9 @@ class Member(Node):
     def close(self) -> None: ...
 
     def start(self) -> None:
-        options = PeerOptions(group=GROUP, member_id=self.id, config=CONFIG, archive=self.group.options)
-        peer = MaintainablePeer(options, self, rng=random.Random(self.id))
+        options = replace(self.group.peer_options, member_id=self.id, archive=self.group.options)
+        extension = ArchiveExtension(options, lambda *_: self, self.open_bucket)
+        peer = ArchivingPeer(options, self, rng=random.Random(self.id), extension=extension)
         wait_for_state(peer, "running")
         self.peer, self.application, epoch = peer, Application(), Epoch(os.urandom(16))
         self.application.gives = runtime_of(peer).slice_arrived
@@ -120,7 +147,7 @@ class Member(Node):
     def flush(self) -> None:
         """Waits until the committed log is uploaded, repeating the request as a server does."""
         index = self.peer.read(int(LONG_S * 1000)).index
-        wait_for(lambda: runtime_of(self.peer).want_upload(index) or self.reported.flushed_index >= index)
+        wait_for(lambda: runtime_of(self.peer).want_shipped(index) or self.reported.flushed_index >= index)
 
     @property
     def reported(self) -> application_messages.ArchiveState:
@@ -131,6 +158,7 @@ class Group:
     def __init__(self, folder: Path, workers: ThreadPoolExecutor) -> None:
         self.workers = workers
         self.options = ArchiveOptions(storage_path=str(folder), upload_every_s=3600)
+        self.peer_options = PeerOptions(group=GROUP, member_id=ONE, config=CONFIG)
         self.gate = Gate(open_bucket(self.options.uri(GROUP)))
         self.members = {number: Member(self, number) for number in (1, 2, 3)}
 
@@ -222,7 +250,7 @@ def test_a_leader_that_appends_no_entry_of_its_own_uploads_too(group: Group) -> 
 @pytest.mark.parametrize("failure", [BucketError("403 Forbidden"), KeyError("403 Forbidden")], ids=["bucket", "bug"])
 def test_a_failure_is_reported_and_the_archive_catches_up_by_itself(group: Group, failure: Exception) -> None:
     leader, group.gate.failure = group.leader(), failure
-    runtime_of(leader.peer).want_upload(index := leader.write())
+    runtime_of(leader.peer).want_shipped(index := leader.write())
     wait_for(lambda: leader.reported.error)
     row = leader.peer.status()
     assert ("403 Forbidden" in row["archive_error"], row["state"], row["failure"]) == (True, "running", None)
@@ -236,7 +264,7 @@ def test_a_failure_is_reported_and_the_archive_catches_up_by_itself(group: Group
 def test_a_bucket_that_hangs_holds_back_no_write_no_compaction_and_no_kill(group: Group) -> None:
     leader, before = group.leader(), len(group.gate.calls)
     group.gate.is_open.clear()
-    runtime_of(leader.peer).want_upload(leader.write())
+    runtime_of(leader.peer).want_shipped(leader.write())
     wait_for(lambda: len(group.gate.calls) > before)
     first, _ = (leader.write() and leader.peer.save_snapshot(LONG_S) for _ in range(2))
     wait_for(lambda: runtime_of(leader.peer).engine.state.log.base.index == first)
@@ -280,11 +308,52 @@ def test_an_idle_leader_replaces_a_snapshot_that_it_cannot_upload(group: Group) 
     assert group.archive().newest.snapshot.upload.index == index + 1
 
 
-def test_a_drained_leader_uploads_what_it_has_committed(group: Group) -> None:
+def test_the_status_of_a_leader_has_every_field_of_the_archive(group: Group) -> None:
+    only_without_an_archive = {"dropped_archive"}
+    assert get_type_hints(ArchiveRow).keys() - group.leader().peer.status().keys() == only_without_an_archive
+
+
+@pytest.mark.quick
+def test_a_peer_without_the_extension_fails_instead_of_ignoring_its_archive(unstarted: Group) -> None:
+    member = unstarted.members[1]
+    member.peer = MaintainablePeer(replace(unstarted.peer_options, archive=unstarted.options), member)
+    wait_for_state(member.peer, "failed")
+    assert "ArchivingRayPeer" in error_of(member.peer)
+
+
+@pytest.mark.quick
+def test_a_leader_whose_process_ends_uploads_what_it_has_committed(group: Group) -> None:
     leader = group.leader()
     index = leader.write()
-    leader.peer.drain_archive(LONG_S)
+    leader.peer.__ray_shutdown__()
     assert group.archive().newest.last.index == index
+
+
+@pytest.mark.quick
+def test_a_shutdown_has_its_last_snapshot_uploaded(group: Group) -> None:
+    leader = group.leader()
+    leader.write()
+    leader.flush()
+    index = leader.peer.save_snapshot(LONG_S)
+    wait_for(lambda: getattr(leader.peer.close_log(3600, index), "archived_snapshot_index", 0) >= index)
+    assert group.archive().newest.snapshot.upload.index >= index
+
+
+@pytest.mark.quick
+def test_a_start_with_a_class_uploads_the_snapshot_that_it_finds(group: Group) -> None:
+    """The shutdown may have failed to upload it, and a changed class must not replay the commands that it covers."""
+    index = group.leader().write()
+    group.leader().flush()
+    for member in group.members.values():
+        wait_for(lambda: member.application.applier.applied_index >= index)  # noqa: B023 - it is called at once
+        member.peer.save_snapshot(LONG_S)
+    for member in group.members.values():
+        member.kill()
+    assert group.archive().newest.snapshot.upload.index < index
+    group.peer_options = replace(group.peer_options, has_user_class=True)
+    for member in group.members.values():
+        member.start()
+    wait_for(lambda: group.archive().newest.snapshot.upload.index >= index)
 
 
 class TestEnd:
@@ -299,7 +368,7 @@ class TestEnd:
 
     def test_a_failed_end_archive_names_the_cause_and_writes_resume(self, group: Group) -> None:
         leader, group.gate.failure = group.leader(), BucketError("403 Forbidden")
-        runtime_of(leader.peer).want_upload(leader.write())
+        runtime_of(leader.peer).want_shipped(leader.write())
         wait_for(lambda: leader.reported.error)
         with pytest.raises(FlushFailed, match="403 Forbidden"):
             wait_for(lambda: leader.peer.end_archive(0.2, 0.5))
@@ -357,7 +426,7 @@ class TestSuperseded:
         absent.kill()
         flushed_index, index = leader.reported.flushed_index, leader.write()
         group.take_over()
-        runtime_of(leader.peer).want_upload(index)
+        runtime_of(leader.peer).want_shipped(index)
         wait_for(lambda: sum(member.superseded is not None for member in group.members.values()) == 2)
         assert leader.reported.flushed_index <= flushed_index
         group.gate.failure = BucketError("gone")

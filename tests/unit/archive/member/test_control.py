@@ -12,11 +12,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.config import ArchiveSettings
-from raft_actors.core.entries import Command, Entry
-from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
-from raft_actors.peer.archive_control import (
+from raft_actors.archive.member.control import (
     BACKLOG_BYTES,
     FINISH_MS,
     SLOW_MS,
@@ -25,6 +21,10 @@ from raft_actors.peer.archive_control import (
     UploadOrder,
     UploadProgress,
 )
+from raft_actors.cluster.annotations import Annotations
+from raft_actors.config import ArchiveSettings
+from raft_actors.core.entries import Command, Entry
+from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
 from raft_actors.protocol.application_messages import ArchiveState, AwaitingFirstSnapshot, ShuttingDown, Superseded
 from tests.support.core.builders import restored
 from tests.unit.peer.snapshot_bench import TEN
