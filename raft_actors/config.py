@@ -27,7 +27,7 @@ from typing import Any
 from raft_actors.checks import number
 from raft_actors.core.types import CoreSettings, EntryId
 from raft_actors.errors import ConfigError
-from raft_actors.protocol.codec import FRAME_BYTES_MAX
+from raft_actors.protocol.codec import MESSAGE_BYTES_MAX
 
 MIB = 1024 * 1024
 UPLOAD_EVERY_S = 5.0
@@ -178,15 +178,15 @@ class RaftConfig:
                 f"log_bytes_max={self.log_bytes_max} must be at least twice snapshot_log_bytes="
                 f"{self.snapshot_log_bytes}, or writes are rejected before a snapshot could make the log smaller"
             )
-        if self.snapshot_slice_bytes_max > FRAME_BYTES_MAX:
+        if self.snapshot_slice_bytes_max > MESSAGE_BYTES_MAX:
             raise ConfigError(
-                f"snapshot_slice_bytes_max={self.snapshot_slice_bytes_max} must not be above {FRAME_BYTES_MAX}, the "
+                f"snapshot_slice_bytes_max={self.snapshot_slice_bytes_max} must not be above {MESSAGE_BYTES_MAX}, the "
                 f"largest message between peers"
             )
-        if max(self.proposal_bytes_max, self.append_bytes_max) + MIB > FRAME_BYTES_MAX:
+        if max(self.proposal_bytes_max, self.append_bytes_max) + MIB > MESSAGE_BYTES_MAX:
             raise ConfigError(
                 f"proposal_bytes_max={self.proposal_bytes_max} and append_bytes_max={self.append_bytes_max} must stay "
-                f"1 MiB below {FRAME_BYTES_MAX}, the largest message between peers"
+                f"1 MiB below {MESSAGE_BYTES_MAX}, the largest message between peers"
             )
 
     @property

@@ -32,7 +32,7 @@ from typing import Final, NewType, TypeAlias
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
-from raft_actors.protocol.entries import CodecError, entry_parts, read_entries
+from raft_actors.protocol.entries import entry_parts, read_entries
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot as AwaitingFirstSnapshot
 from raft_actors.protocol.rejections import InDoubt as InDoubt
 from raft_actors.protocol.rejections import LogFull as LogFull
@@ -357,7 +357,7 @@ def decode_apply(data: bytes) -> Apply:
     proposals: dict[LogIndex, int] = dict(_PROPOSAL.iter_unpack(data[_APPLY_HEAD.size : entries_at]))
     try:
         entries = read_entries(data, entries_at, entry_count)
-    except CodecError as rejection:
+    except Malformed as rejection:
         raise Malformed(
             f"the peer's apply call has broken entries ({rejection}): "
             "check that both sides run the same version of raft-actors"

@@ -33,9 +33,9 @@ BATCH_VERSION: Final = 2
 
 _HEAD: Final = Struct("<B16sqqq")
 """Version, client id, sequence, acked_below, opens (-1: none). The commands follow, as fragments."""
-_FRAME: Final = Struct("<II")
+_PREFIX: Final = Struct("<II")
 """The prefix of each batch in an entry: its length and its checksum."""
-FRAME_BYTES: Final = _FRAME.size
+PREFIX_BYTES: Final = _PREFIX.size
 
 
 class Batch(NamedTuple):
@@ -134,11 +134,11 @@ def _read_numbers(data: bytes | memoryview) -> tuple[ClientId, int, int, int]:
 
 
 def join_batches(batches: Iterable[bytes]) -> bytes:
-    """Returns the payload of one log entry (core's `Command.data`). Each batch is framed here, so that no batch can
-    dictate where the next begins."""
+    """Returns the payload of one log entry (core's `Command.data`). Each batch gets its length here, so that no
+    batch can dictate where the next begins."""
     parts: list[bytes] = []
     for batch in batches:
-        parts += (_FRAME.pack(len(batch), checksum_of(batch)), batch)
+        parts += (_PREFIX.pack(len(batch), checksum_of(batch)), batch)
     return b"".join(parts)
 
 
@@ -151,19 +151,19 @@ def split_batches(payload: bytes) -> list[Batch | None]:
     batches: list[Batch | None] = []
     at = 0
     while at < len(payload):
-        if len(payload) - at < _FRAME.size:
+        if len(payload) - at < _PREFIX.size:
             return [*batches, None]
-        length, checksum = _FRAME.unpack_from(payload, at)
-        at += _FRAME.size
+        length, checksum = _PREFIX.unpack_from(payload, at)
+        at += _PREFIX.size
         if length > len(payload) - at:
             return [*batches, None]
-        batches.append(_read_framed(payload, at, at + length, checksum))
+        batches.append(_read_batch(payload, at, at + length, checksum))
         at += length
     return batches
 
 
-def _read_framed(payload: bytes, start: int, end: int, checksum: int) -> Batch | None:
-    if end - start < _HEAD.size:  # an entry of zeros has a million such frames; raising for each would be slow
+def _read_batch(payload: bytes, start: int, end: int, checksum: int) -> Batch | None:
+    if end - start < _HEAD.size:  # an entry of zeros has a million such batches; raising for each would be slow
         return None
     try:
         return decode_batch(payload, start, end) if checksum_of(memoryview(payload)[start:end]) == checksum else None

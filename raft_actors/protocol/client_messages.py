@@ -22,7 +22,7 @@ from typing import Final, Literal, TypeAlias, TypeVar, get_args
 from raft_actors.core.types import LogIndex, Term, WriteClass
 from raft_actors.protocol.batches import (
     CLIENT_ID_BYTES,
-    FRAME_BYTES,
+    PREFIX_BYTES,
     ClientId,
     Retired,
     SequenceTaken,
@@ -84,7 +84,7 @@ class Attempt:
     @property
     def size_bytes(self) -> int:
         """The batch's size in a log entry."""
-        return FRAME_BYTES + len(self.batch)
+        return PREFIX_BYTES + len(self.batch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

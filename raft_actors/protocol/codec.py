@@ -57,7 +57,7 @@ ITEMS_MAX: Final = 65_536
 """Most items of one list."""
 TEXT_CHARS_MAX: Final = 4_096
 """The longest text, such as a reason or a hint, in a message."""
-FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
+MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The size limit of a peer's message or a genesis. It is far above `append_bytes_max` plus the largest proposal."""
 SHORT_BYTES_MAX: Final = 1_024
 """`require_whole` skips data up to this size. A decoder accepts no list with more elements than the data has bytes, so

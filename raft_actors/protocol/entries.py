@@ -3,13 +3,12 @@
 The same bytes are written to disk (raft_actors/storage) and sent between peers (peer_messages.py). Fields have fixed
 sizes and are little-endian.
 
-A *frame* here is a genesis or a message between peers, and begins with a head: magic `RA`, version, kind. (The frames
-on a Unix socket, in frames.py, are another format.) An entry has no such head, and begins with the version byte. It is
-always part of something larger, such as a message or a record of the log.
+A message between peers, and a genesis, begin with a head: magic `RA`, version, kind. An entry has no such head, and
+begins with the version byte. It is always part of something larger, such as a message or a record of the log.
 
 Every value has only one encoding, so whatever a decoder accepts encodes to the same bytes again.
 
-Decoders do not trust their input. Anything malformed, truncated, too long or of another version raises `CodecError` and
+Decoders do not trust their input. Anything malformed, truncated, too long or of another version raises `Malformed` and
 no other exception; counts and lengths are checked against the remaining bytes before use. Encoders trust their input: a
 value that does not fit is a bug.
 """
@@ -24,7 +23,7 @@ from typing import Final
 
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Move, Noop, Payload
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId
-from raft_actors.protocol.codec import FRAME_BYTES_MAX
+from raft_actors.protocol.codec import MESSAGE_BYTES_MAX, Malformed
 
 CODEC_VERSION: Final = 2
 """Version of every format here and in peer_messages.py. Any other version is rejected, never guessed at."""
@@ -38,8 +37,8 @@ MAGIC: Final = b"RA"
 _HEAD: Final = Struct("<2sBB")  # magic, version, kind
 
 
-class FrameKind(IntEnum):
-    """Kinds of frames. The numbers are on disks and wires: add, never renumber."""
+class MessageKind(IntEnum):
+    """Kinds of messages between peers. The numbers are on disks and wires: add, never renumber."""
 
     PRE_VOTE = 1
     PRE_VOTE_REPLY = 2
@@ -71,10 +70,6 @@ ENTRY_BYTES_MIN: Final = _ENTRY.size
 """Size of an encoded entry without payload."""
 
 
-class CodecError(ValueError):
-    """The bytes are malformed, truncated, too long or of another version. The receiver drops and counts them."""
-
-
 # -- entries ------------------------------------------------------------------------------------------------------
 
 
@@ -104,7 +99,7 @@ def _pack_head(entry: Entry) -> bytes:
 
 
 def decode_entry(data: bytes) -> Entry:
-    """The reverse of `entry_parts`. Raises `CodecError`, also when anything follows the entry."""
+    """The reverse of `entry_parts`. Raises `Malformed`, also when anything follows the entry."""
     entry, end = read_entry(data, 0, len(data))
     require_end(end, len(data))
     return entry
@@ -114,29 +109,29 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
     """Returns the entry at offset `at`, and the offset after it. Reads nothing from `end` on.
 
     The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes.
-    Raises `CodecError`.
+    Raises `Malformed`.
     """
     body = at + _ENTRY.size
     if body > end:
-        raise CodecError(f"entry cut off: {end - at} bytes left, its head alone takes {_ENTRY.size}")
+        raise Malformed(f"entry cut off: {end - at} bytes left, its head alone takes {_ENTRY.size}")
     version, kind, stamp_ms, read_lease_ms, term, index, length = _ENTRY.unpack_from(data, at)
     if version != CODEC_VERSION:
-        raise CodecError(f"entry of version {version}, this is version {CODEC_VERSION}")
+        raise Malformed(f"entry of version {version}, this is version {CODEC_VERSION}")
     if length > end - body:
-        raise CodecError(f"entry cut off: payload of {length} bytes, {end - body} left")
+        raise Malformed(f"entry cut off: payload of {length} bytes, {end - body} left")
     payload: Payload
     entry_end = body + length
     if kind == _COMMAND:
         payload = Command(data=data[body:entry_end])
     elif kind == _NOOP:
         if length:
-            raise CodecError(f"no-op with a payload of {length} bytes")
+            raise Malformed(f"no-op with a payload of {length} bytes")
         payload = Noop()
     elif kind == _CONFIGURATION:
         payload, configuration_end = _read_configuration(data, body, entry_end)
         require_end(configuration_end, entry_end)
     else:
-        raise CodecError(f"unknown kind of payload {kind}")
+        raise Malformed(f"unknown kind of payload {kind}")
     entry = Entry(id=EntryId(term, index), payload=payload, stamp_ms=stamp_ms, read_lease_ms=read_lease_ms)
     # Cache the same bytes that `_pack_head` would make, so that sending or writing the entry need not pack them.
     entry.keep_head(data[at : body if kind == _COMMAND else entry_end])
@@ -144,10 +139,10 @@ def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
 
 
 def read_entries(data: bytes, at: int, count: int) -> tuple[Entry, ...]:
-    """Read `count` entries, which must fill `data` from offset `at` to its end. Raises `CodecError`."""
+    """Read `count` entries, which must fill `data` from offset `at` to its end. Raises `Malformed`."""
     end = len(data)
     if count * ENTRY_BYTES_MIN > end - at:
-        raise CodecError(f"{count} entries cut off: {end - at} bytes left")
+        raise Malformed(f"{count} entries cut off: {end - at} bytes left")
     entries = []
     for _ in range(count):
         entry, at = read_entry(data, at, end)
@@ -175,7 +170,7 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """The reverse of `encode_configuration`. Raises `CodecError`."""
+    """The reverse of `encode_configuration`. Raises `Malformed`."""
     configuration, end = _read_configuration(data, 0, len(data))
     require_end(end, len(data))
     return configuration
@@ -183,12 +178,12 @@ def decode_configuration(data: bytes) -> Configuration:
 
 def _read_configuration(data: bytes, at: int, end: int) -> tuple[Configuration, int]:
     if end - at < _COUNT.size:
-        raise CodecError("configuration cut off before its count")
+        raise Malformed("configuration cut off before its count")
     (count,) = _COUNT.unpack_from(data, at)
     is_extended, count = count & _EXTENDED, count & ~_EXTENDED
     at += _COUNT.size
     if count * _MEMBER.size > end - at:
-        raise CodecError(f"configuration of {count} members cut off: {end - at} bytes left")
+        raise Malformed(f"configuration of {count} members cut off: {end - at} bytes left")
     members = []
     for _ in range(count):
         member_id, directory_id, voter = _MEMBER.unpack_from(data, at)
@@ -201,12 +196,12 @@ def _read_configuration(data: bytes, at: int, end: int) -> tuple[Configuration, 
         packed_moves, at = _read_bytes(data, at)
         annotations, at = _read_bytes(data, at)
         if at > end or len(packed_moves) % _MOVE.size or not (packed_moves or annotations):
-            raise CodecError("the moves and annotations of a configuration are cut off or missing")
+            raise Malformed("the moves and annotations of a configuration are cut off or missing")
     moves = tuple(Move(*pair) for pair in _MOVE.iter_unpack(packed_moves))
     try:
         return Configuration(members=tuple(members), moves=moves, annotations=annotations), at
     except ValueError as rejection:
-        raise CodecError(f"impossible configuration: {rejection}") from rejection
+        raise Malformed(f"impossible configuration: {rejection}") from rejection
 
 
 # -- genesis ------------------------------------------------------------------------------------------------------
@@ -249,7 +244,7 @@ def encode_genesis(genesis: Genesis) -> bytes:
     name = genesis.group.encode()
     return b"".join(
         (
-            _HEAD.pack(MAGIC, CODEC_VERSION, FrameKind.GENESIS),
+            _HEAD.pack(MAGIC, CODEC_VERSION, MessageKind.GENESIS),
             genesis.cluster_id,
             _LENGTH.pack(len(name)),
             name,
@@ -261,14 +256,14 @@ def encode_genesis(genesis: Genesis) -> bytes:
 
 
 def decode_genesis(data: bytes) -> Genesis:
-    """The reverse of `encode_genesis`. Raises `CodecError`. The caller must verify the cluster id."""
+    """The reverse of `encode_genesis`. Raises `Malformed`. The caller must verify the cluster id."""
     kind = read_head(data)
-    if kind != FrameKind.GENESIS:
-        raise CodecError(f"kind {kind} is not a genesis")
+    if kind != MessageKind.GENESIS:
+        raise Malformed(f"kind {kind} is not a genesis")
     at = _HEAD.size
     cluster_id = data[at : at + CLUSTER_ID_BYTES]
     if len(cluster_id) < CLUSTER_ID_BYTES:
-        raise CodecError("genesis cut off before its cluster id")
+        raise Malformed("genesis cut off before its cluster id")
     name, at = _read_bytes(data, at + CLUSTER_ID_BYTES)
     configuration, at = _read_configuration(data, at, len(data))
     settings, at = _read_bytes(data, at)
@@ -276,7 +271,7 @@ def decode_genesis(data: bytes) -> Genesis:
     try:
         group = name.decode()
     except UnicodeDecodeError as rejection:
-        raise CodecError("the store's name is not UTF-8") from rejection
+        raise Malformed("the store's name is not UTF-8") from rejection
     return Genesis(cluster_id=cluster_id, group=group, configuration=configuration, settings=settings)
 
 
@@ -284,43 +279,40 @@ def decode_genesis(data: bytes) -> Genesis:
 
 
 def read_head(data: bytes) -> int:
-    """The kind that the frame head names; everything that all frames share is checked here.
-
-    Raises `CodecError`.
-    """
+    """Checks the head and the size of a message or a genesis, and returns its kind. Raises `Malformed`."""
     if type(data) is not bytes:
-        raise CodecError(f"a {type(data).__name__}, not bytes")
-    if len(data) > FRAME_BYTES_MAX:
-        raise CodecError(f"frame of {len(data)} bytes; at most {FRAME_BYTES_MAX} are taken")
+        raise Malformed(f"a {type(data).__name__}, not bytes")
+    if len(data) > MESSAGE_BYTES_MAX:
+        raise Malformed(f"message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are taken")
     if len(data) < _HEAD.size:
-        raise CodecError(f"frame of {len(data)} bytes is cut off")
+        raise Malformed(f"message of {len(data)} bytes is cut off")
     magic, version, kind = _HEAD.unpack_from(data)
     if magic != MAGIC:
-        raise CodecError("not a frame of raft-actors")
+        raise Malformed("not a message of raft-actors")
     if version != CODEC_VERSION:
-        raise CodecError(f"frame of version {version}, this is version {CODEC_VERSION}")
+        raise Malformed(f"message of version {version}, this is version {CODEC_VERSION}")
     return int(kind)
 
 
 def _read_bytes(data: bytes, at: int) -> tuple[bytes, int]:
     """Reads a length and then so many bytes. Returns those bytes, and the offset after them."""
     if len(data) - at < _LENGTH.size:
-        raise CodecError("cut off before a length")
+        raise Malformed("cut off before a length")
     (length,) = _LENGTH.unpack_from(data, at)
     at += _LENGTH.size
     if length > len(data) - at:
-        raise CodecError(f"cut off: {length} bytes announced, {len(data) - at} left")
+        raise Malformed(f"cut off: {length} bytes announced, {len(data) - at} left")
     return data[at : at + length], at + length
 
 
 def boolean_of(value: int) -> bool:
-    """A byte that is 0 or 1. Raises `CodecError`."""
+    """A byte that is 0 or 1. Raises `Malformed`."""
     if value not in (0, 1):
-        raise CodecError(f"{value} where 0 or 1 belongs")
+        raise Malformed(f"{value} where 0 or 1 belongs")
     return value == 1
 
 
 def require_end(at: int, end: int) -> None:
-    """Raises `CodecError` if any bytes remain."""
+    """Raises `Malformed` if any bytes remain."""
     if at != end:
-        raise CodecError(f"{end - at} bytes too many")
+        raise Malformed(f"{end - at} bytes too many")

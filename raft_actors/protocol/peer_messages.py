@@ -1,7 +1,7 @@
 """The binary encoding of the messages between Raft peers.
 
 An `Envelope` wraps a Raft request or reply (core/messages.py) with its cluster, sender and addressee. `Hello`,
-`PeerEnded` and `Join` are one-way notices. Decoders do not trust their input, and raise only `CodecError`.
+`PeerEnded` and `Join` are one-way notices. Decoders do not trust their input, and raise only `Malformed`.
 
 An encoded envelope is `_ENVELOPE`, then the fixed fields of its message (one `_..._FORM` for each kind), and then what
 has no fixed size: entries, a configuration, or a report of free space. In the forms, "head" is the magic, the version
@@ -40,13 +40,12 @@ from raft_actors.core.types import (
     MemberId,
     Term,
 )
-from raft_actors.protocol.codec import FRAME_BYTES_MAX
+from raft_actors.protocol.codec import MESSAGE_BYTES_MAX, Malformed
 from raft_actors.protocol.entries import (
     CLUSTER_ID_BYTES,
     CODEC_VERSION,
     MAGIC,
-    CodecError,
-    FrameKind,
+    MessageKind,
     boolean_of,
     decode_configuration,
     decode_genesis,
@@ -125,25 +124,25 @@ def encode_envelope(envelope: Envelope) -> bytes:
     parts = [head, body]
     if isinstance(envelope.message, AppendEntries):
         parts += chain.from_iterable(map(entry_parts, envelope.message.entries))
-    frame = b"".join(parts)
-    assert len(frame) <= FRAME_BYTES_MAX, f"envelope of {len(frame)} bytes, no peer would take it"
-    return frame
+    encoded = b"".join(parts)
+    assert len(encoded) <= MESSAGE_BYTES_MAX, f"envelope of {len(encoded)} bytes, no peer would take it"
+    return encoded
 
 
 def headline(data: bytes) -> tuple[int | None, int | None]:
     """Returns an encoded envelope's term and entry count without decoding the rest, for a recorded run. The count is
     None except for AppendEntries."""
     term: int = _TERM.unpack_from(data, _ENVELOPE.size)[0]
-    if data[_KIND_AT] != FrameKind.APPEND_ENTRIES:
+    if data[_KIND_AT] != MessageKind.APPEND_ENTRIES:
         return term, None
     return term, _APPEND_FORM.unpack_from(data, _ENVELOPE.size)[-1]
 
 
 def decode_envelope(data: bytes) -> Envelope:
-    """The reverse of `encode_envelope`. Raises `CodecError`."""
+    """The reverse of `encode_envelope`. Raises `Malformed`."""
     kind = read_head(data)
     if len(data) < _ENVELOPE.size:
-        raise CodecError(f"envelope cut off: {len(data)} bytes")
+        raise Malformed(f"envelope cut off: {len(data)} bytes")
     _, _, _, cluster_id, sender, directory_id, start_count, to = _ENVELOPE.unpack_from(data)
     return Envelope(
         cluster_id=cluster_id,
@@ -155,65 +154,65 @@ def decode_envelope(data: bytes) -> Envelope:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    return _encode_notice(FrameKind.HELLO, hello.cluster_id, hello.sender, hello.incarnation)
+    return _encode_notice(MessageKind.HELLO, hello.cluster_id, hello.sender, hello.incarnation)
 
 
 def decode_hello(data: bytes) -> Hello:
-    """The reverse of `encode_hello`. Raises `CodecError`."""
-    cluster_id, sender, incarnation = _decode_notice(FrameKind.HELLO, data)
+    """The reverse of `encode_hello`. Raises `Malformed`."""
+    cluster_id, sender, incarnation = _decode_notice(MessageKind.HELLO, data)
     return Hello(cluster_id=cluster_id, sender=sender, incarnation=incarnation)
 
 
 def encode_ended(ended: PeerEnded) -> bytes:
-    return _encode_notice(FrameKind.ENDED, ended.cluster_id, ended.member_id, ended.incarnation)
+    return _encode_notice(MessageKind.ENDED, ended.cluster_id, ended.member_id, ended.incarnation)
 
 
 def decode_ended(data: bytes) -> PeerEnded:
-    """The reverse of `encode_ended`. Raises `CodecError`."""
-    cluster_id, member_id, incarnation = _decode_notice(FrameKind.ENDED, data)
+    """The reverse of `encode_ended`. Raises `Malformed`."""
+    cluster_id, member_id, incarnation = _decode_notice(MessageKind.ENDED, data)
     return PeerEnded(cluster_id=cluster_id, member_id=member_id, incarnation=incarnation)
 
 
-def _encode_notice(kind: FrameKind, cluster_id: bytes, member_id: MemberId, incarnation: Incarnation) -> bytes:
+def _encode_notice(kind: MessageKind, cluster_id: bytes, member_id: MemberId, incarnation: Incarnation) -> bytes:
     assert len(cluster_id) == CLUSTER_ID_BYTES, f"cluster id of {len(cluster_id)} bytes"
     directory_id = incarnation.directory_id
     assert len(directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(directory_id)} bytes"
     return _NOTICE_FORM.pack(MAGIC, CODEC_VERSION, kind, cluster_id, member_id, directory_id, incarnation.start_count)
 
 
-def _decode_notice(expected: FrameKind, data: bytes) -> tuple[bytes, MemberId, Incarnation]:
+def _decode_notice(expected: MessageKind, data: bytes) -> tuple[bytes, MemberId, Incarnation]:
     kind = read_head(data)
     if kind != expected:
-        raise CodecError(f"kind {kind} is not {expected.name}")
+        raise Malformed(f"kind {kind} is not {expected.name}")
     _, _, _, cluster_id, member_id, directory_id, start_count = _unpack_last(_NOTICE_FORM, data, 0)
     return cluster_id, MemberId(member_id), Incarnation(directory_id=DirectoryId(directory_id), start_count=start_count)
 
 
 def encode_join(join: Join) -> bytes:
     assert len(join.directory_id) == DIRECTORY_ID_BYTES, f"directory id of {len(join.directory_id)} bytes"
-    return _JOIN_FORM.pack(MAGIC, CODEC_VERSION, FrameKind.JOIN, join.directory_id) + encode_genesis(join.genesis)
+    return _JOIN_FORM.pack(MAGIC, CODEC_VERSION, MessageKind.JOIN, join.directory_id) + encode_genesis(join.genesis)
 
 
 def decode_join(data: bytes) -> Join:
-    """The reverse of `encode_join`. Raises `CodecError`."""
+    """The reverse of `encode_join`. Raises `Malformed`."""
     kind = read_head(data)
-    if kind != FrameKind.JOIN:
-        raise CodecError(f"kind {kind} is not a join")
+    if kind != MessageKind.JOIN:
+        raise Malformed(f"kind {kind} is not a join")
     if len(data) < _JOIN_FORM.size:
-        raise CodecError(f"join cut off: {len(data)} bytes")
+        raise Malformed(f"join cut off: {len(data)} bytes")
     _, _, _, directory_id = _JOIN_FORM.unpack_from(data)
     return Join(directory_id=DirectoryId(directory_id), genesis=decode_genesis(data[_JOIN_FORM.size :]))
 
 
-def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
+def _encode_message(message: Message) -> tuple[MessageKind, bytes]:
     """The kind of the message, and its bytes up to the entries."""
     match message:
         case AppendEntries(term=term, prev_entry=prev, entries=entries, leader_commit=commit, beat=beat):
-            return FrameKind.APPEND_ENTRIES, _APPEND_FORM.pack(
+            return MessageKind.APPEND_ENTRIES, _APPEND_FORM.pack(
                 term, prev.term, prev.index, commit, beat, message.log_time_ms, len(entries)
             )
         case AppendEntriesReply(conflict=conflict):
-            return FrameKind.APPEND_ENTRIES_REPLY, _APPEND_REPLY_FORM.pack(
+            return MessageKind.APPEND_ENTRIES_REPLY, _APPEND_REPLY_FORM.pack(
                 message.term,
                 message.success,
                 message.request_term,
@@ -239,60 +238,60 @@ def _encode_message(message: Message) -> tuple[FrameKind, bytes]:
                 beat,
                 message.log_time_ms,
             )
-            return FrameKind.INSTALL_SNAPSHOT, head + encode_configuration(meta.configuration)
+            return MessageKind.INSTALL_SNAPSHOT, head + encode_configuration(meta.configuration)
         case InstallSnapshotReply():
-            return FrameKind.INSTALL_SNAPSHOT_REPLY, _INSTALL_REPLY_FORM.pack(
+            return MessageKind.INSTALL_SNAPSHOT_REPLY, _INSTALL_REPLY_FORM.pack(
                 message.term, message.request_term, message.match_index, message.beat
             ) + _encode_free_space(message.free_space, declined=False)
         case PreVote(term=term, last_entry=last, campaign=campaign):
-            return FrameKind.PRE_VOTE, _PRE_VOTE_FORM.pack(term, last.term, last.index, campaign)
+            return MessageKind.PRE_VOTE, _PRE_VOTE_FORM.pack(term, last.term, last.index, campaign)
         case PreVoteReply(term=term, vote_granted=granted, campaign=campaign):
-            return FrameKind.PRE_VOTE_REPLY, _PRE_VOTE_REPLY_FORM.pack(term, granted, campaign)
+            return MessageKind.PRE_VOTE_REPLY, _PRE_VOTE_REPLY_FORM.pack(term, granted, campaign)
         case RequestVote(term=term, last_entry=last):
-            return FrameKind.REQUEST_VOTE, _REQUEST_VOTE_FORM.pack(term, last.term, last.index)
+            return MessageKind.REQUEST_VOTE, _REQUEST_VOTE_FORM.pack(term, last.term, last.index)
         case RequestVoteReply(term=term, vote_granted=granted):
-            return FrameKind.REQUEST_VOTE_REPLY, _REQUEST_VOTE_REPLY_FORM.pack(term, granted)
+            return MessageKind.REQUEST_VOTE_REPLY, _REQUEST_VOTE_REPLY_FORM.pack(term, granted)
         case TimeoutNow(term=term, last_entry=last):
-            return FrameKind.TIMEOUT_NOW, _TIMEOUT_NOW_FORM.pack(term, last.term, last.index)
+            return MessageKind.TIMEOUT_NOW, _TIMEOUT_NOW_FORM.pack(term, last.term, last.index)
         case TimeoutNowReply(term=term, campaigns=campaigns):
-            return FrameKind.TIMEOUT_NOW_REPLY, _TIMEOUT_NOW_REPLY_FORM.pack(term, campaigns)
+            return MessageKind.TIMEOUT_NOW_REPLY, _TIMEOUT_NOW_REPLY_FORM.pack(term, campaigns)
 
 
 def _decode_message(kind: int, data: bytes, at: int) -> Message:
     match kind:
-        case FrameKind.APPEND_ENTRIES:
+        case MessageKind.APPEND_ENTRIES:
             return _decode_append_entries(data, at)
-        case FrameKind.APPEND_ENTRIES_REPLY:
+        case MessageKind.APPEND_ENTRIES_REPLY:
             return _decode_append_entries_reply(data, at)
-        case FrameKind.INSTALL_SNAPSHOT:
+        case MessageKind.INSTALL_SNAPSHOT:
             return _decode_install_snapshot(data, at)
-        case FrameKind.INSTALL_SNAPSHOT_REPLY:
+        case MessageKind.INSTALL_SNAPSHOT_REPLY:
             return _decode_install_snapshot_reply(data, at)
-        case FrameKind.PRE_VOTE:
+        case MessageKind.PRE_VOTE:
             term, last_term, last_index, campaign = _unpack_last(_PRE_VOTE_FORM, data, at)
             return PreVote(term=Term(term), last_entry=EntryId(last_term, last_index), campaign=campaign)
-        case FrameKind.PRE_VOTE_REPLY:
+        case MessageKind.PRE_VOTE_REPLY:
             term, granted, campaign = _unpack_last(_PRE_VOTE_REPLY_FORM, data, at)
             return PreVoteReply(term=Term(term), vote_granted=boolean_of(granted), campaign=campaign)
-        case FrameKind.REQUEST_VOTE:
+        case MessageKind.REQUEST_VOTE:
             term, last_term, last_index = _unpack_last(_REQUEST_VOTE_FORM, data, at)
             return RequestVote(term=Term(term), last_entry=EntryId(last_term, last_index))
-        case FrameKind.REQUEST_VOTE_REPLY:
+        case MessageKind.REQUEST_VOTE_REPLY:
             term, granted = _unpack_last(_REQUEST_VOTE_REPLY_FORM, data, at)
             return RequestVoteReply(term=Term(term), vote_granted=boolean_of(granted))
-        case FrameKind.TIMEOUT_NOW:
+        case MessageKind.TIMEOUT_NOW:
             term, last_term, last_index = _unpack_last(_TIMEOUT_NOW_FORM, data, at)
             return TimeoutNow(term=Term(term), last_entry=EntryId(last_term, last_index))
-        case FrameKind.TIMEOUT_NOW_REPLY:
+        case MessageKind.TIMEOUT_NOW_REPLY:
             term, campaigns = _unpack_last(_TIMEOUT_NOW_REPLY_FORM, data, at)
             return TimeoutNowReply(term=Term(term), campaigns=boolean_of(campaigns))
         case _:
-            raise CodecError(f"unknown kind of message {kind}")
+            raise Malformed(f"unknown kind of message {kind}")
 
 
 def _decode_append_entries(data: bytes, at: int) -> AppendEntries:
     if len(data) - at < _APPEND_FORM.size:
-        raise CodecError(f"AppendEntries cut off: {len(data) - at} bytes")
+        raise Malformed(f"AppendEntries cut off: {len(data) - at} bytes")
     term, prev_term, prev_index, commit, beat, log_time_ms, count = _APPEND_FORM.unpack_from(data, at)
     return AppendEntries(
         term=Term(term),
@@ -310,9 +309,9 @@ def _decode_append_entries_reply(data: bytes, at: int) -> AppendEntriesReply:
     free_space, declined = _decode_free_space(data[form_end:])
     term, success, request_term, prev_index, match_index, conflicts, conflict_term, conflict_index, beat = fields
     if not conflicts and (conflict_term or conflict_index):
-        raise CodecError("conflict fields are set in a reply without a conflict")
+        raise Malformed("conflict fields are set in a reply without a conflict")
     if not is_writing and writing_after:
-        raise CodecError("a durable index is set in a reply that has waited for the disk")
+        raise Malformed("a durable index is set in a reply that has waited for the disk")
     return AppendEntriesReply(
         term=Term(term),
         success=boolean_of(success),
@@ -332,7 +331,7 @@ def _decode_install_snapshot_reply(data: bytes, at: int) -> InstallSnapshotReply
     term, request_term, match_index, beat = _unpack_last(_INSTALL_REPLY_FORM, data[:form_end], at)
     free_space, declined = _decode_free_space(data[form_end:])
     if declined:
-        raise CodecError("the reply to an offer declines entries")
+        raise Malformed("the reply to an offer declines entries")
     return InstallSnapshotReply(
         term=Term(term),
         request_term=Term(request_term),
@@ -359,11 +358,11 @@ def _decode_free_space(data: bytes) -> tuple[FreeSpace | None, bool]:
         _FREE_SPACE_FORM, data[: _FREE_SPACE_FORM.size], 0
     )
     if len(data) != _FREE_SPACE_FORM.size + length:
-        raise CodecError(f"{len(data) - _FREE_SPACE_FORM.size} bytes where a cause of {length} belongs")
+        raise Malformed(f"{len(data) - _FREE_SPACE_FORM.size} bytes where a cause of {length} belongs")
     try:
         cause = data[_FREE_SPACE_FORM.size :].decode()
     except UnicodeDecodeError as rejection:
-        raise CodecError("a cause that is not UTF-8") from rejection
+        raise Malformed("a cause that is not UTF-8") from rejection
     free_space = FreeSpace(
         ordinary_bytes=ordinary, exempt_bytes=exempt, urgent_bytes=urgent, is_disk=boolean_of(is_disk), cause=cause
     )
@@ -372,7 +371,7 @@ def _decode_free_space(data: bytes) -> tuple[FreeSpace | None, bool]:
 
 def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
     if len(data) - at < _INSTALL_FORM.size:
-        raise CodecError(f"InstallSnapshot cut off: {len(data) - at} bytes")
+        raise Malformed(f"InstallSnapshot cut off: {len(data) - at} bytes")
     term, last_term, last_index, stamp_ms, read_lease_ms, *configuration_id, beat, log_time_ms = (
         _INSTALL_FORM.unpack_from(data, at)
     )
@@ -386,12 +385,12 @@ def _decode_install_snapshot(data: bytes, at: int) -> InstallSnapshot:
             configuration=configuration,
         )
     except ValueError as rejection:
-        raise CodecError(f"impossible snapshot: {rejection}") from rejection
+        raise Malformed(f"impossible snapshot: {rejection}") from rejection
     return InstallSnapshot(term=Term(term), snapshot=snapshot, beat=beat, log_time_ms=log_time_ms)
 
 
 def _unpack_last(form: Struct, data: bytes, at: int) -> tuple[Any, ...]:
-    """Unpacks `form` at offset `at`. Raises `CodecError` unless the form ends exactly where `data` ends."""
+    """Unpacks `form` at offset `at`. Raises `Malformed` unless the form ends exactly where `data` ends."""
     if len(data) - at != form.size:
-        raise CodecError(f"{len(data) - at} bytes where {form.size} belong")
+        raise Malformed(f"{len(data) - at} bytes where {form.size} belong")
     return form.unpack_from(data, at)

@@ -37,7 +37,8 @@ from raft_actors.core.effects import Append, HardState, Reset, Truncate
 from raft_actors.core.entries import Entry, Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import MIGRATION, LogDamaged, RaftActorsError, StorageError
-from raft_actors.protocol.entries import CodecError, decode_entry, decode_genesis, encode_genesis, entry_parts
+from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.entries import decode_entry, decode_genesis, encode_genesis, entry_parts
 from raft_actors.storage.log_state import ImpossibleRecord, LogRecord
 
 FORMAT_VERSION: Final = 5
@@ -286,7 +287,7 @@ def decode_record(frame: RecordFrame) -> Entry | HardState | Truncate | Reset | 
             return Reset(base=EntryId(Term(frame.entry_term), LogIndex(frame.entry_index)))
         if kind == GENESIS and frame.entry_index == frame.entry_term == 0:
             return decode_genesis(body)
-    except CodecError as rejection:
+    except Malformed as rejection:
         raise ImpossibleRecord(f"record of type {kind}: {rejection}") from rejection
     raise ImpossibleRecord(f"a record of type {kind} and of this form does not belong into a write group")
 

@@ -34,7 +34,6 @@ from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Ter
 from raft_actors.errors import RaftActorsError, SnapshotDamaged, SnapshotFailed, SnapshotGone, StorageFailed
 from raft_actors.protocol.entries import (
     CHUNK_BYTES_MAX,
-    CodecError,
     decode_configuration,
     decode_genesis,
     encode_configuration,
@@ -152,7 +151,7 @@ def decode_header(frame: RecordFrame) -> SnapshotHeader:
                 configuration=decode_configuration(frame.body[begin:configuration_end]),
             ),
         )
-    except (StructError, CodecError, ValueError) as rejection:
+    except (StructError, ValueError) as rejection:
         raise ImpossibleRecord(f"a snapshot's header of a form that is not known: {rejection}") from rejection
 
 

@@ -11,7 +11,7 @@ from raft_actors.core.messages import Envelope
 from raft_actors.core.types import RpcId
 from raft_actors.peer.daemons.queues import Inbox, Queues
 from raft_actors.peer.environment import METHODS, Transport
-from raft_actors.protocol.entries import CodecError
+from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.peer_messages import decode_envelope, encode_envelope
 
 
@@ -37,5 +37,5 @@ def _decoded(data: bytes | None) -> Envelope | None:
         return None
     try:
         return decode_envelope(data)
-    except CodecError:
+    except Malformed:
         return None

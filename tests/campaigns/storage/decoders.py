@@ -124,7 +124,7 @@ def _peer_decoder(name: str, decode: Callable[[bytes], Any], encode: Callable[[A
     return Decoder(
         name=name,
         decode=decode,
-        errors=(codec.CodecError,),
+        errors=(Malformed,),
         encode=lambda value: encode(without_heads(value)),
         exact=True,
         samples=good,

@@ -1,6 +1,6 @@
 """The binary codec of log entries, the genesis record and Raft messages.
 
-Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else.
+Each value has exactly one encoding, which golden bytes pin. Invalid input raises `Malformed` and nothing else.
 """
 
 from __future__ import annotations
@@ -33,10 +33,9 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.types import EMPTY_SLOT, EntryId, Incarnation
 from raft_actors.protocol.batches import checksum_commands, join_batches, raw_batch, split_batches
-from raft_actors.protocol.codec import FRAME_BYTES_MAX
+from raft_actors.protocol.codec import MESSAGE_BYTES_MAX, Malformed
 from raft_actors.protocol.entries import (
     CODEC_VERSION,
-    CodecError,
     cluster_id_of,
     decode_configuration,
     decode_entry,
@@ -332,7 +331,7 @@ class TestAConfigurationWithMovesAndAnnotations:
         ],
     )
     def test_malformed_bytes_are_rejected(self, tail):
-        with pytest.raises(CodecError):
+        with pytest.raises(Malformed):
             decode_configuration(bytes.fromhex(self.MEMBERS + tail))
 
 
@@ -400,7 +399,7 @@ class TestRoundTrip:
 
 
 class TestMalformed:
-    """Whatever comes in, a decoder says what it is or raises `CodecError`; and what it takes has one form only."""
+    """Whatever comes in, a decoder says what it is or raises `Malformed`; and what it takes has one form only."""
 
     @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
@@ -410,9 +409,9 @@ class TestMalformed:
         def check(value):
             data = encode(value)
             for size in range(len(data)):
-                with pytest.raises(CodecError):
+                with pytest.raises(Malformed):
                     decode(data[:size])
-            with pytest.raises(CodecError):
+            with pytest.raises(Malformed):
                 decode(data + b"\0")
 
         check()
@@ -430,7 +429,7 @@ class TestMalformed:
                     data[rng.randrange(len(data))] = rng.choice([0, 1, 0x7F, 0xFF, rng.randrange(256)])
                 try:
                     decoded = decode(bytes(data))
-                except CodecError:
+                except Malformed:
                     continue
                 assert encode(decoded) == bytes(data)
 
@@ -441,7 +440,7 @@ class TestMalformed:
         for _ in range(3000):
             data = rng.choice([b"", b"RA\x02", b"RA\x02\x05"]) + rng.randbytes(rng.randrange(120))
             for _, encode, decode in FORMS:
-                with suppress(CodecError):
+                with suppress(Malformed):
                     assert encode(decode(data)) == data
 
 
@@ -449,39 +448,39 @@ class TestRejections:
     def test_another_version_is_rejected(self):
         data = bytearray(encode_hello(Hello(cluster_id=b"C" * 16, sender=1, incarnation=SPEAKER)))
         data[2] = CODEC_VERSION + 1
-        with pytest.raises(CodecError, match=f"version {CODEC_VERSION + 1}"):
+        with pytest.raises(Malformed, match=f"version {CODEC_VERSION + 1}"):
             decode_hello(bytes(data))
 
     def test_a_count_of_four_billion_entries_allocates_nothing(self):
         data = encode_envelope(envelope(heartbeat()))
         lie = data[:-4] + struct.pack("<I", 2**32 - 1)
-        with pytest.raises(CodecError, match="4294967295 entries"):
+        with pytest.raises(Malformed, match="4294967295 entries"):
             decode_envelope(lie)
 
-    def test_a_frame_beyond_the_limit_is_rejected_unread(self):
-        with pytest.raises(CodecError, match="at most"):
-            decode_envelope(bytes(FRAME_BYTES_MAX + 1))
+    def test_a_message_beyond_the_limit_is_rejected_unread(self):
+        with pytest.raises(Malformed, match="at most"):
+            decode_envelope(bytes(MESSAGE_BYTES_MAX + 1))
 
     def test_one_kind_is_not_taken_for_another(self):
         hello = encode_hello(Hello(cluster_id=b"C" * 16, sender=1, incarnation=SPEAKER))
         for decode in (decode_envelope, decode_ended, decode_genesis, decode_join):
-            with pytest.raises(CodecError):
+            with pytest.raises(Malformed):
                 decode(hello)
 
     def test_a_pickle_is_no_message(self):
-        with pytest.raises(CodecError):
+        with pytest.raises(Malformed):
             decode_envelope(pickle.dumps(envelope(GOLDEN[0][0])))
 
     @pytest.mark.parametrize("data", [None, "RA", 5, bytearray(b"RA\x02\x10")])
     @pytest.mark.parametrize("decode", [decode_envelope, decode_hello, decode_ended, decode_genesis, decode_join])
     def test_input_that_is_not_bytes_is_rejected(self, decode, data):
-        with pytest.raises(CodecError, match="not bytes"):
+        with pytest.raises(Malformed, match="not bytes"):
             decode(data)
 
     def test_an_impossible_configuration_is_rejected(self):
         member_bytes = struct.pack("<I16sB", 1, b"D" * 16, 1)
         payload = struct.pack("<H", 2) + member_bytes + member_bytes
-        with pytest.raises(CodecError, match="impossible configuration"):
+        with pytest.raises(Malformed, match="impossible configuration"):
             decode_entry(struct.pack("<BBqIQQI", CODEC_VERSION, 3, 0, 0, 1, 1, len(payload)) + payload)
 
 
