@@ -29,7 +29,7 @@ COMMITS = {
     "2.0.0": "260d569c",
     "2.1.0": "0d6d9bcd",
     "2.2.0": "135b44ad",
-    "2.5.0": "1c03e02e",
+    "3.0.0": "cb169118",
 }
 
 
@@ -314,7 +314,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.2.0", "2.5.0"])
+@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:

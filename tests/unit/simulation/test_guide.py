@@ -46,7 +46,7 @@ def test_a_pages_experiment_prints_what_it_says(page: Path, capsys: pytest.Captu
 @pytest.mark.long
 def test_the_readmes_bug_is_found_with_the_lines_that_it_shows() -> None:
     with pytest.raises(raft_actors.Counterexample) as raised:
-        module_of(each_block(README, "python")[1])
+        exec(compile(each_block(README, "python")[1], "pay.py", "exec"), {"__name__": "pay"})
     assert set(each_block(README, "text")[1].splitlines()) <= set(map(str.strip, str(raised.value).splitlines()))
 
 
