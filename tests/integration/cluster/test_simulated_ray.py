@@ -86,7 +86,7 @@ def test_a_real_handle_may_be_freed_in_a_task() -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 @pytest.mark.parametrize("name", CASES)
 def test_ray_gives_the_outcome_in_the_table_timing_sensitive(name: str, tmp_path: Path) -> None:
-    """Some programs sleep until Ray has surely acted, where Ray shows nothing to wait for."""
+    """The programs give Ray a minute for each step."""
     assert CASES[name].program(Log(tmp_path / "log")) == CASES[name].outcome
 
 

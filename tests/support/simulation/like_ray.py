@@ -1,6 +1,9 @@
 """Small Ray programs, each with the outcome that Ray gives. The same table runs in a simulation and on a real Ray.
 
 In a simulation, a program must give Ray's outcome. If it is outside the subset, it must be rejected instead.
+
+A program waits for conditions, because the real Ray may run on a busy machine. Where one sleeps for a fixed time, a
+delay cannot change its outcome.
 """
 
 # The programs are written like a user's, and some mistakes in them are deliberate.
@@ -62,11 +65,7 @@ class Log:
         return self.all().count(word)
 
     def until(self, word, count=1, limit_s=60):
-        for _ in range(limit_s * 20):
-            if self.count(word) >= count:
-                return True
-            time.sleep(0.05)
-        return False
+        return until(lambda: self.count(word) >= count, limit_s)
 
 
 def attempt(function, *arguments, **options):
@@ -83,9 +82,13 @@ def outcome(ref, timeout=60):
     return attempt(lambda: ray.get(ref, timeout=timeout))
 
 
-def until(is_so):
-    """Polls for a minute at most."""
-    return any(is_so() or time.sleep(0.2) for _ in range(300))
+def until(is_so, limit_s=60):
+    """Returns whether the condition has come true in time."""
+    return any(is_so() or time.sleep(0.05) for _ in range(limit_s * 20))
+
+
+def is_free(name):
+    return attempt(ray.get_actor, name) == "ValueError"
 
 
 def settled(call):
@@ -115,7 +118,7 @@ def worker(log, **options):
 
         def crash(self, times=99, after=None):
             if after:
-                log.until(after)
+                log.add("waiting"), log.until(after)
             if log.add("crash") <= times:
                 os._exit(1)
             return self.start_number
@@ -127,6 +130,15 @@ def worker(log, **options):
             ray.actor.exit_actor()
 
     return Worker.options(**options).remote()
+
+
+def release_crash(log):
+    """Lets a worker's `crash` continue, once the calls after it have been sent.
+
+    Ray does not show that a call was sent. But a task that is submitted later leaves this process later.
+    """
+    log.until("waiting")
+    ray.get(ray.remote(num_cpus=0)(lambda: log.add("go")).remote())
 
 
 def crasher(log, **options):
@@ -288,7 +300,7 @@ def restart_without_retries(log):
     actor = worker(log, max_restarts=1)
     ray.get(actor.note.remote("before"))
     refs = [actor.crash.remote(after="go"), actor.note.remote("queued")]
-    time.sleep(0.5), log.add("go")
+    release_crash(log)
     return [*map(outcome, refs)], settled(actor.notes.remote), log.count("queued"), log.count("born")
 
 
@@ -298,16 +310,16 @@ def call_with_one_retry_during_a_long_restart(log):
     class Slow:
         def __init__(self):
             if log.add("born") == 2:
-                log.until("go")
+                log.until("go", limit_s=120)
 
         def run(self, word):
             return os._exit(1) if word == "crash" else log.add(word)
 
     actor = Slow.remote()
     outcome(actor.run.remote("crash")), log.until("born", 2)
-    ref = actor.run.options(max_task_retries=1).remote("call")
-    time.sleep(6), log.add("go")
-    return outcome(ref), log.count("call")
+    seen = outcome(actor.run.options(max_task_retries=1).remote("call"))
+    log.add("go"), settled(lambda: actor.run.remote("restarted"))
+    return seen, log.count("call")
 
 
 @on_ray([["a"], ["b"]])
@@ -328,7 +340,7 @@ def restart_with_retries(log):
     actor = worker(log, max_restarts=1, max_task_retries=-1)
     ray.get(actor.note.remote("before"))
     refs = [actor.crash.remote(1, "go"), actor.note.remote("a"), actor.note.remote("b")]
-    time.sleep(0.5), log.add("go")
+    release_crash(log)
     return ray.get(refs), sorted(ray.get(actor.notes.remote())), log.count("before")
 
 
@@ -338,7 +350,7 @@ def queued_call_spends_its_retries(log):
     ray.get(actor.ping.remote())
     first = actor.crash.options(max_task_retries=0).remote(1, "go")
     queued = actor.crash.remote(2)
-    time.sleep(0.5), log.add("go")
+    release_crash(log)
     return outcome(first), outcome(queued), log.count("crash")
 
 
@@ -407,7 +419,7 @@ def named_actor(log):
     ray.get(first.note.remote("first"))
     again = ray.get(worker(log, name="one", get_if_exists=True).notes.remote())
     seen = [again, attempt(worker, log, name="one"), attempt(ray.get_actor, "two"), ray.get_actor("one") == first]
-    ray.kill(first), outcome(first.ping.remote()), time.sleep(1)
+    ray.kill(first), outcome(first.ping.remote()), until(lambda: is_free("one"))
     return seen, attempt(ray.get_actor, "one"), outcome(worker(log, name="one").notes.remote())
 
 
@@ -416,7 +428,7 @@ def kill(log):
     actor = worker(log, max_restarts=-1, max_task_retries=-1)
     ray.get(actor.ping.remote())
     running = actor.crash.remote(after="never")
-    time.sleep(0.5), ray.kill(actor)
+    log.until("waiting"), ray.kill(actor)
     return outcome(running), outcome(actor.ping.remote()), log.count("born")
 
 
@@ -429,21 +441,23 @@ def exit_actor(log):
 @on_ray([1, 3])
 def async_actor_interleaves(log):
     class Account:
-        total = 0
+        total = begun = 0
 
-        async def add(self):
-            seen = self.total
-            await asyncio.sleep(0.5)
+        async def add(self, at_once):
+            seen, self.begun = self.total, self.begun + 1
+            await asyncio.sleep(0.5)  # lets in any call that may overlap
+            while self.begun < at_once:
+                await asyncio.sleep(0.05)
             self.total = seen + 1
 
         def read(self):
             return self.total
 
     totals = []
-    for options in ({}, {"max_concurrency": 1}):
+    for options, at_once in (({}, 3), ({"max_concurrency": 1}, 1)):
         actor = ray.remote(Account).options(**options).remote()
         ray.get(actor.read.remote())
-        ray.get([actor.add.remote() for _ in range(3)])
+        ray.get([actor.add.remote(at_once) for _ in range(3)], timeout=60)
         totals.append(ray.get(actor.read.remote()))
     return totals
 
@@ -454,7 +468,7 @@ def threaded_actor(log):
     class Pair:
         def meet(self):
             log.add("here")
-            return log.until("here", 2, limit_s=3)
+            return log.until("here", 2)
 
     actor = Pair.remote()
     return ray.get([actor.meet.remote(), actor.meet.remote()])
@@ -470,15 +484,19 @@ def last_handle_is_dropped(log):
     del actor
     done = outcome(ref)
     del ref
-    time.sleep(2)
+    until(lambda: is_free("dropped"))
     return done, attempt(lambda: ray.get_actor("dropped") and "still there")
 
 
-@on_ray(("WorkerCrashedError", ["began", "go"]))
+@on_ray(("WorkerCrashedError", True, ["born", "began"]))
 def child_task_dies_with_its_parent(log):
+    """The child's actor ends with the child, which shows when that has happened."""
+
     @ray.remote
     def child():
-        log.add("began"), log.until("go"), log.add("ended")
+        actor = worker(log, name="of the child")
+        ray.get(actor.ping.remote())
+        log.add("began"), log.until("never", limit_s=120), log.add("ended")
 
     @ray.remote(max_retries=0)
     def parent():
@@ -486,12 +504,10 @@ def child_task_dies_with_its_parent(log):
         log.until("began")
         os._exit(1)
 
-    seen = outcome(parent.remote())
-    time.sleep(3), log.add("go"), time.sleep(1)
-    return seen, log.all()
+    return outcome(parent.remote()), until(lambda: is_free("of the child")), log.all()
 
 
-@on_ray("inner")
+@on_ray(("OwnerDiedError", "inner"))
 def finished_result_outlives_its_owner(log):
     """Ray sends a small result along with its ref, if it is ready by then."""
 
@@ -503,12 +519,12 @@ def finished_result_outlives_its_owner(log):
     class Owner:
         def make(self):
             ray.get(ref := small.remote())
-            return [ref]
+            return [ref, gated(log, "end")]
 
     owner = Owner.remote()
-    [inner] = ray.get(owner.make.remote())
-    ray.kill(owner), time.sleep(3)
-    return outcome(inner)
+    inner, unfinished = ray.get(owner.make.remote())
+    ray.kill(owner)
+    return outcome(unfinished), outcome(inner)  # the first waits for the owner's death
 
 
 @on_ray(7)
@@ -648,7 +664,7 @@ def inherited_actor(log):
 @on_ray((True, True))
 def dropped_ref_still_runs(log):
     worker(log).note.remote("call"), ray.remote(lambda: log.add("task")).remote()
-    return log.until("call", limit_s=20), log.until("task", limit_s=20)
+    return log.until("call"), log.until("task")
 
 
 @on_ray(("ActorDiedError", "Task:KeyError", "taken"))
@@ -702,7 +718,7 @@ def clean_up_when_the_handle_is_dropped(log):
             pass
 
     ray.get(ActorWithShutdownHook.remote().ping.remote())
-    return log.until("tidied", limit_s=5)
+    return log.until("tidied")
 
 
 @on_ray("ValueError")
@@ -782,7 +798,7 @@ def objects_die_with_their_owner(log):
 
     owner = Owner.remote()
     refs = ray.get(owner.create.remote())
-    ray.kill(owner), time.sleep(5)
+    ray.kill(owner), until(lambda: all(outcome(ref) == "OwnerDiedError" for ref in reversed(refs)))
     return [outcome(ref) for ref in refs]
 
 
@@ -983,7 +999,7 @@ def supervisor_takes_its_workers_along(log):
     supervisor = Supervisor.remote()
     first = ray.get(supervisor.ask.remote())
     del supervisor
-    return first, until(lambda: attempt(ray.get_actor, "supervised") == "ValueError")
+    return first, until(lambda: is_free("supervised"))
 
 
 @on_ray((1, True))
@@ -995,16 +1011,17 @@ def borrowed_handle_ends_with_its_holder(log):
             return ray.get(actor.ping.remote())
 
     holder = Holder.remote()
-    ray.get(holder.hold.remote(worker(log, name="borrowed"))), time.sleep(1)
+    ray.get(holder.hold.remote(worker(log, name="borrowed")))
+    time.sleep(1)  # nothing must happen in this time
     while_held = outcome(ray.get_actor("borrowed").ping.remote())
     ray.kill(holder)
-    return while_held, until(lambda: attempt(ray.get_actor, "borrowed") == "ValueError")
+    return while_held, until(lambda: is_free("borrowed"))
 
 
 @on_ray(1)
 def actor_from_a_finished_task(log):
     actor = ray.get(ray.remote(lambda: worker(log)).remote())
-    time.sleep(2)
+    time.sleep(2)  # nothing must happen in this time
     return outcome(actor.ping.remote())
 
 
