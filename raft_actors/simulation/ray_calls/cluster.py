@@ -238,10 +238,8 @@ class VirtualRay:
         def run(worker: RayWorker) -> None:
             while (outcomes := finish(call.attempt(code.open))) is None:
                 worker.process.wait_until(None, self.hop_us() / SECOND_US)
-            has_left: list[None] = []
-            self.reply(call, partial(has_left.append, None))
-            worker.process.wait_until(has_left.__len__, None)
-            call.end(outcomes)
+            self.reply(call, partial(call.end, outcomes))
+            worker.process.wait_until(lambda: not self.unsent_replies[worker.process], None)
 
         def start() -> None:
             if caller.death is None:
