@@ -87,7 +87,7 @@ def explore(
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
-            a call before `heal`. Or each run that hit a task ran out of retries.
+            a call before `heal`. Or each run that killed or paused a task ran out of retries.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -130,14 +130,15 @@ def _search(
     if out_of_retries and not has_hit_a_task:
         raise ConfigError(
             f"each of the {out_of_retries} runs that killed or paused a task has ended because a kill used up its "
-            "retries, so no such run reached the checks: set max_retries, or max_restarts and max_task_retries, or "
-            "catch Ray's error in the program"
+            "retries, so no such run reached the checks: allow more runs, so that some only pause a task. To test kills "
+            "too, set max_retries, or max_restarts and max_task_retries, or catch Ray's error in the program"
         )
     tried = {"runs": runs, "faults": dict(effective.most_common())}
     return tried | {"out_of_retries": out_of_retries} if out_of_retries else tried
 
 
 def _has_hit_a_task(fault: Mapping[str, Any], result: TrialResult) -> bool:
+    """A pause counts, or a correct program without retries could never pass: each kill may end it with Ray's error."""
     return fault["kind"] in ("kill", "pause") and fault["target"] in result.sim._tasks
 
 

@@ -281,6 +281,13 @@ class TestExplore:
             explore(scenario(0), members=1)
         assert "out_of_retries" not in explore(scenario(1), members=1)
 
+    def test_a_program_without_retries_passes_only_once_a_pause_has_reached_the_checks(self) -> None:
+        scenario = driving(ray.remote(max_retries=0)(lambda: kv.connect(timeout_s=None).put("a", 1)))
+
+        with pytest.raises(ConfigError, match=r"used up its retries.*allow more runs"):
+            explore(scenario, members=1, runs=2)
+        assert explore(scenario, members=1, runs=16)["out_of_retries"] > 0
+
     @pytest.mark.parametrize("options", [{}, {"max_restarts": -1}], ids=["dead", "unavailable"])
     def test_rays_error_for_a_kill_is_no_bug_even_through_another_task(self, options: Any) -> None:
         @ray.remote(max_retries=-1)
