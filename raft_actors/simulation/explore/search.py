@@ -130,8 +130,8 @@ def _search(
     if out_of_retries and not has_hit_a_task:
         raise ConfigError(
             f"each of the {out_of_retries} runs that killed or paused a task has ended because a kill used up its "
-            "retries, so no such run reached the checks: allow more runs, so that some only pause a task. To test kills "
-            "too, set max_retries, or max_restarts and max_task_retries, or catch Ray's error in the program"
+            "retries, so no such run reached the checks: allow more runs, so that some only pause a task. To test "
+            "kills too, set max_retries, or max_restarts and max_task_retries, or catch Ray's error in the program"
         )
     tried = {"runs": runs, "faults": dict(effective.most_common())}
     return tried | {"out_of_retries": out_of_retries} if out_of_retries else tried
