@@ -1,4 +1,4 @@
-"""The calls that the archive adds to a Raft peer. They do nothing without an archive, or if the peer does not run."""
+"""The calls that the archive adds to a Raft peer. They add nothing without an archive, or if the peer does not run."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ArchivingPeer(MaintainablePeer):
     # -- a shutdown or a drain ----------------------------------------------------------------------------------------
 
     def close_log(self, closed_s: float, archive_index: int = 0) -> object:
-        """Also uploads the log, and a snapshot that covers `archive_index` unless that is 0."""
+        """Also begins to upload the log, and a snapshot that covers `archive_index` unless that is 0."""
         closed = super().close_log(closed_s)
         uploads = self._extension.uploads
         if uploads is None or not isinstance(closed, ClosedLog):
