@@ -16,14 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import yaml  # type: ignore[import-untyped]
 
-from raft_actors import analysis, checks
+from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT, Question, Questions, preserve_exit_code
 from raft_actors.analysis.terminal import echo, escaping_errors, printable
-from raft_actors.checks import TIME_LIMIT
-from raft_actors.command_line import LocalPath, Number
+from raft_actors.common import checks
+from raft_actors.common.checks import TIME_LIMIT
+from raft_actors.common.command_line import LocalPath, Number
 from raft_actors.errors import RunError
 from raft_actors.recording.files import replacing
 

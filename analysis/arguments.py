@@ -16,7 +16,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.run import Run
-from raft_actors.checks import number
+from raft_actors.common.checks import number
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.schema import FRAMES
 

@@ -24,7 +24,7 @@ from raft_actors.analysis.meta import DAMAGED, read_meta
 from raft_actors.analysis.parquet import read_parquet, write_parquet
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.faults import add_fault_columns
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.recording.columns import columns_in, columns_of
 from raft_actors.recording.files import replacing

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from raft_actors.checks import reject_uri
+from raft_actors.common.checks import reject_uri
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import RUN_FORMAT, RUN_FORMAT_MIN
 

@@ -34,7 +34,6 @@ from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakMethod
 
-from raft_actors.checks import unchecked
 from raft_actors.client import task_cpu
 from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
@@ -44,7 +43,8 @@ from raft_actors.client.sender import SENT, GroupClient, Observe
 from raft_actors.client.shared_client import Requester, SharedClient
 from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import REAL, ClientRuntime, TimedQueue
+from raft_actors.common.checks import unchecked
+from raft_actors.common.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.errors import ClientClosed, RaftActorsError
 from raft_actors.kv import cpython
 from raft_actors.kv.errors import InvalidArgument, UseAio

@@ -19,7 +19,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from raft_actors.checks import TIME_LIMIT, WAIT, checked, unchecked
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.redirection import reject_real_store
@@ -27,7 +26,8 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import SharedClient, share_client
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.common.checks import TIME_LIMIT, WAIT, checked, unchecked
+from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import UnknownStore
 from raft_actors.kv import recipes, stand_ins
 from raft_actors.kv.calls import Calls, LoopWaiter, ThreadWaiter, TimedRequest, awaited, blocking, submitted

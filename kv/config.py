@@ -15,8 +15,8 @@ import msgpack
 from raft_actors._version import __version__
 from raft_actors.application import settings as application_settings
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
-from raft_actors.checks import checked
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_capacity_for_batches
+from raft_actors.common.checks import checked
 from raft_actors.config import MIB, RECORD_BYTES_MAX, RaftConfig, check_record_bytes_max, require_positive
 from raft_actors.errors import MIGRATION, ConfigError, IncompatibleVersion
 from raft_actors.kv.errors import (

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
 from raft_actors.client.redirection import reject_real_store, this_thread
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import decode_genesis_settings

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors.application.settings import is_of_own_class
-from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.redirection import reject_real_store, this_thread
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_or_default_s
@@ -32,6 +31,7 @@ from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfi
 from raft_actors.cluster.caller.status import MemberStatus, archive_problem, group_report, unreached_leader
 from raft_actors.cluster.deadline import start_limit_s, total_limit_s
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.config import ARCHIVE_SETTINGS, RECOVER_AFTER, REPLACE_AFTER
 from raft_actors.errors import OperationError
 from raft_actors.kv import stand_ins

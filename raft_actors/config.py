@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
-from raft_actors.checks import number
+from raft_actors.common.checks import number
 from raft_actors.core.types import CoreSettings, EntryId
 from raft_actors.errors import ConfigError
 from raft_actors.protocol.codec import MESSAGE_BYTES_MAX

@@ -60,7 +60,7 @@ from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
 from raft_actors.analysis.frames import rows_with
 from raft_actors.analysis.run import Run, clients_cut_off, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
 from raft_actors.analysis.wording import counted
-from raft_actors.checks import TIME_LIMIT, checked
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
 from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, UNKNOWN_WRITE
 

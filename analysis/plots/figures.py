@@ -56,7 +56,7 @@ from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.analysis.wording import byte_size, counted, duration, percent, simulated
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
 FAILURES: Final = {"not_done": "#F0E442", "unknown": "#D55E00"}

@@ -16,7 +16,7 @@ from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import require_parts
 from raft_actors.analysis.stats.roles import spans_of
-from raft_actors.checks import checked, number
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import ConfigError
 
 INDEXES_MAX: Final = 20

@@ -28,7 +28,7 @@ from raft_actors.analysis.run import Run, gaps_of, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, fault_ends
 from raft_actors.analysis.stats.roles import Span, spans_of
 from raft_actors.analysis.wording import counted, duration, fault_name
-from raft_actors.checks import checked, number
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import ConfigError
 
 RPCS_MAX: Final = 200

@@ -35,7 +35,7 @@ from raft_actors.analysis.stats.gaps import Gaps, Outage, end_of, gaps_of_run
 from raft_actors.analysis.stats.outages import OPS_COLUMNS, describe_outages
 from raft_actors.analysis.stats.ranks import is_enough, rank
 from raft_actors.analysis.stats.summary import grouped_ops
-from raft_actors.checks import SHARE, checked, each
+from raft_actors.common.checks import SHARE, checked, each
 from raft_actors.errors import ConfigError
 from raft_actors.recording.schema import WRITE_OPS
 

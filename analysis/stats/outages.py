@@ -31,7 +31,7 @@ from raft_actors.analysis.stats.intervals import in_flight, least_from
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import quantiles_by
 from raft_actors.analysis.wording import duration, fault_name
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.errors import RunError
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, WRITE_OPS
 

@@ -15,7 +15,7 @@ from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of,
 from raft_actors.analysis.frames import detail, events_of, typed_table
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.summary import quantiles_by
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 
 CANDIDATES: Final = ("pre_candidate", "candidate")
 TOGETHER_NS: Final = 100_000_000

@@ -20,7 +20,7 @@ from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.gaps import Outage, end_of
 from raft_actors.analysis.stats.summary import grouped_ops, quantiles_by
-from raft_actors.checks import SHARE, checked, each
+from raft_actors.common.checks import SHARE, checked, each
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
 TIMES: Final = ("t_invoke", "t_return", "time")

@@ -30,8 +30,8 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.timeline import TimeSpan
 from raft_actors.archive.times import datetime_of
-from raft_actors.checks import checked, is_uri
 from raft_actors.client.redirection import reject_real_store
+from raft_actors.common.checks import checked, is_uri
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
 from raft_actors.network.names import check_group, shell_command

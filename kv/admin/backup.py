@@ -22,7 +22,6 @@ from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import SessionLimits, decode_settings, is_of_own_class
 from raft_actors.application.versions import Versions, versions_of
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
-from raft_actors.checks import TIME_LIMIT, checked, is_uri, reject_uri
 from raft_actors.client.discovery import RunningOptions, group_options
 from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
@@ -43,6 +42,7 @@ from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
 from raft_actors.cluster.compatibility import RECOVER_CALL, other_machine
 from raft_actors.cluster.deadline import Deadline, start_limit_s, total_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
+from raft_actors.common.checks import TIME_LIMIT, checked, is_uri, reject_uri
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     BackupError,

@@ -20,7 +20,8 @@ from raft_actors import kv
 from raft_actors.archive.transfers import uploaded
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.phases import STARTED
-from raft_actors.command_line import FOLDER
+from raft_actors.common.command_line import FOLDER
+from raft_actors.common.system import sync
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
 from raft_actors.kv.cli.input_files import dump_lines
@@ -41,7 +42,6 @@ from raft_actors.kv.cli.start_options import (
     start_options,
     unsafe_data_dir_option,
 )
-from raft_actors.system import sync
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.backup import Backup

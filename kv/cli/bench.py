@@ -20,8 +20,8 @@ from click.core import ParameterSource
 
 from raft_actors import kv
 from raft_actors.analysis.stats.ranks import quantile
-from raft_actors.checks import number
-from raft_actors.command_line import FOLDER, LocalPath, Number
+from raft_actors.common.checks import number
+from raft_actors.common.command_line import FOLDER, LocalPath, Number
 from raft_actors.config import MEMBERS_MAX, RaftConfig
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Chaos, Experiment, LeaderKills, Setup, Sweep

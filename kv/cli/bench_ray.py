@@ -14,6 +14,7 @@ from raft_actors import kv
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
+from raft_actors.common.system import require_supported_system
 from raft_actors.kv.cli.bench_faults import POLL_S, Backend, Chaos, Experiment, Recorded, Setup, Sweep, conduct
 from raft_actors.kv.cli.bench_results import require_analysis, show_results, step
 from raft_actors.kv.cli.demo_kills import DEATH_REPORT
@@ -32,7 +33,6 @@ from raft_actors.network.actors import find_actor
 from raft_actors.network.names import recorder_name
 from raft_actors.network.ray_internals import reports_hidden
 from raft_actors.recording.schema import COMMAND
-from raft_actors.system import require_supported_system
 
 
 class RayBackend(Backend):

@@ -30,7 +30,8 @@ from raft_actors.analysis.wording import counted
 from raft_actors.cluster.nodes import supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.record_dir import make_run_directory, warn_of_foreign_owner
-from raft_actors.failures import last_line
+from raft_actors.common.failures import last_line
+from raft_actors.common.system import cpu_count
 from raft_actors.kv.cli.bench_faults import Experiment, Recorded, Setup
 from raft_actors.kv.cli.bench_results import SeedResults, analyse_seed, require_analysis, show_results, show_seeds
 from raft_actors.kv.cli.bench_simulated import simulate_experiment
@@ -40,7 +41,6 @@ from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import ask_head
 from raft_actors.recording.files import replacing
-from raft_actors.system import cpu_count
 
 SCRATCH_PREFIX: Final = "raft-kv-seeds-"
 CANCEL_S: Final = 10.0

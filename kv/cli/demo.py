@@ -7,10 +7,10 @@ from typing import Any
 import click
 
 from raft_actors.analysis.exit_codes import Question
-from raft_actors.checks import DAY_S, number
-from raft_actors.command_line import FOLDER, Number
+from raft_actors.common.checks import DAY_S, number
+from raft_actors.common.command_line import FOLDER, Number
+from raft_actors.common.system import require_supported_system
 from raft_actors.errors import UnsupportedEnvironment
-from raft_actors.system import require_supported_system
 
 
 @click.command("demo", cls=Question)

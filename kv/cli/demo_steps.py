@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import click
 
+from raft_actors.common.process import repeating
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.kv.cli.options import say
-from raft_actors.process import repeating
 
 STALL_S: Final = 600.0
 """Seconds without any progress after which a step gives up."""

@@ -47,6 +47,8 @@ from raft_actors.cluster.caller.status import (
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey_from_job
 from raft_actors.cluster.open_run import recording_problem
+from raft_actors.common.preflight import require_calls
+from raft_actors.common.system import sync_data, system_risk
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore, UnsupportedEnvironment
@@ -56,10 +58,8 @@ from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
 from raft_actors.network.ray_internals import ABILITIES
-from raft_actors.preflight import require_calls
 from raft_actors.protocol.rejections import HUNG_CALL_ADVICE
 from raft_actors.storage.inspection import member_path
-from raft_actors.system import sync_data, system_risk
 
 LIBRARIES: Final = ("ray", "msgpack", "xxhash")
 

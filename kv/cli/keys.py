@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raft_actors.analysis.exit_codes import No, Question
-from raft_actors.command_line import Number
+from raft_actors.common.command_line import Number
 from raft_actors.kv.cli.input_files import LINE_BYTES_MAX
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, first_line, say, stdin
 from raft_actors.kv.cli.render import (

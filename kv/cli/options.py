@@ -17,8 +17,8 @@ from typing import Any, BinaryIO, Final
 import click
 
 from raft_actors import kv
-from raft_actors.checks import DAY_S, number
-from raft_actors.command_line import Number
+from raft_actors.common.checks import DAY_S, number
+from raft_actors.common.command_line import Number
 from raft_actors.kv.cli.render import FORMATS, rows_text
 
 TIMEOUT_S: Final = 5.0

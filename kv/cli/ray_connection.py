@@ -23,12 +23,12 @@ import click
 import ray
 from ray.exceptions import AuthenticationError, RayError
 
+from raft_actors.common.system import require_supported_system
 from raft_actors.errors import HeadUnreachable
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import SILENCE_S_MIN
 from raft_actors.network.names import NAMESPACE
-from raft_actors.system import require_supported_system
 
 PROBE_S: Final = 5.0
 """Seconds that a Ray head may take to accept a connection, and again to send its first frame."""

@@ -12,7 +12,7 @@ import click
 from raft_actors import kv
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.caller.start_configs import to_configs
-from raft_actors.command_line import FOLDER, Number
+from raft_actors.common.command_line import FOLDER, Number
 from raft_actors.config import MEMBERS_MAX, UPLOAD_EVERY
 from raft_actors.kv.cli.options import Common, storage_option, with_options
 

@@ -14,7 +14,7 @@ from raft_actors.analysis.exit_codes import NO, No, Question, preserve_exit_code
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.phases import RECOVERING
-from raft_actors.command_line import Number
+from raft_actors.common.command_line import Number
 from raft_actors.config import RECOVER_AFTER, REPLACE_AFTER, RETAIN
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore

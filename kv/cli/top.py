@@ -19,13 +19,13 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import click
 
-from raft_actors.checks import number
-from raft_actors.command_line import Number
+from raft_actors.common.checks import number
+from raft_actors.common.command_line import Number
+from raft_actors.common.process import BOUNDS_S
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.options import Common, command_options
 from raft_actors.kv.cli.render import cell, json_text
-from raft_actors.process import BOUNDS_S
 
 if TYPE_CHECKING:
     from raft_actors.cluster.actors import MemberAnswers

@@ -15,8 +15,8 @@ import inspect
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from raft_actors.checks import DURATION, checked
 from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import DURATION, checked
 from raft_actors.errors import ConfigError
 from raft_actors.kv import TypeRule
 from raft_actors.kv.durable_actors import cpython

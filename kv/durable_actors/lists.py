@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, MutableSequence, Seque
 from copy import deepcopy
 from typing import Any, Final, Self, SupportsIndex, TypeVar, final, overload
 
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.errors import InvalidArgument
 

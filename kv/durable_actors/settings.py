@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from raft_actors.checks import DAY_S, number, rejection
+from raft_actors.common.checks import DAY_S, number, rejection
 from raft_actors.errors import ConfigError
 from raft_actors.kv import TypeRule
 from raft_actors.network.names import check_group

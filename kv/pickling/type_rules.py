@@ -15,7 +15,7 @@ from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
 from raft_actors.kv.pickling import library_types
 from raft_actors.kv.pickling.library_types import Rejected

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
 
-from raft_actors.checks import plain
+from raft_actors.common.checks import plain
 from raft_actors.kv.errors import COMMAND_MALFORMED, InvalidArgument
 from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.commands import NAME_BYTES_MAX, Opcode, encode_name, fields_of

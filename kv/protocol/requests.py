@@ -25,9 +25,9 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from raft_actors.checks import number, plain
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.operation import FlushRequest, Request
+from raft_actors.common.checks import number, plain
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import NOT_A_NUMBER, InvalidArgument, LeaseEnded, NotHeld, SizeLimitExceeded
 from raft_actors.kv.protocol import commands, names, results, transactions

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raft_actors.checks import checked, plain, unchecked
+from raft_actors.common.checks import checked, plain, unchecked
 from raft_actors.kv.errors import (
     HALF_CHARACTER,
     VALUE_TOO_LARGE,

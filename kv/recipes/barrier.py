@@ -19,8 +19,8 @@ import math
 import threading
 from typing import Any, Final, Self
 
-from raft_actors.checks import WAIT, checked
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import WAIT, checked
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import LeaseEnded

@@ -17,9 +17,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from raft_actors.checks import checked
 from raft_actors.client.sender import TIMEOUT_S_MAX
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import checked
 from raft_actors.errors import LogFull, OperationError, Outcome, Overloaded, TooManyCallbacks
 from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, Waiter
 from raft_actors.kv.config import FRAMING_BYTES

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.checks import checked
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import checked
 from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.protocol.requests import LeaseToken
 from raft_actors.kv.recipes.handle import Handle, Store

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.errors import Cancelled, UseAio
 from raft_actors.kv.protocol.commands import encode_name

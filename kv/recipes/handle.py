@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Protocol
 
-from raft_actors.checks import plain
 from raft_actors.client.sender import capped_s
 from raft_actors.client.timeouts import UseDefault
+from raft_actors.common.checks import plain
 from raft_actors.kv.calls import Calls, ThreadWaiter, Waiter
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.commands import encode_name

@@ -47,13 +47,13 @@ from concurrent.futures import Future
 from typing import Any, Final, Self, TypeVar
 from weakref import ReferenceType, ref
 
-from raft_actors.checks import checked, plain
 from raft_actors.client.operation import OperationKind, RawRequest, Request
 from raft_actors.client.operation_rows import client_name
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import before_exit
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.common.checks import checked, plain
+from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import (
     ClientClosed,
     OperationError,

@@ -22,8 +22,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Literal, NoReturn, TypeVar, overload
 
-from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import WAIT, checked, plain
 from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import GrantsPaused, InvalidArgument, UseAio
 from raft_actors.kv.protocol.leases import ContenderRole

@@ -16,7 +16,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Final, TypeAlias
 
-from raft_actors.closing import Closing
+from raft_actors.common.closing import Closing
 from raft_actors.kv.calls import Waiter
 from raft_actors.kv.errors import HistoryGone
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any
 
-from raft_actors.checks import TIME_LIMIT, WAIT, checked
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import TIME_LIMIT, WAIT, checked
 from raft_actors.kv.calls import LoopWaiter, awaited, blocking
 from raft_actors.kv.errors import UseAio
 from raft_actors.kv.protocol.encoded import Encoded

@@ -23,11 +23,11 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from raft_actors.checks import number, plain
 from raft_actors.client.generations import SameGeneration
 from raft_actors.client.sender import capped_s
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import ClientRuntime
+from raft_actors.common.checks import number, plain
+from raft_actors.common.clock import ClientRuntime
 from raft_actors.errors import OperationError, Outcome, Timeout
 from raft_actors.kv.calls import POLL_S, Calls, Late, note_release
 from raft_actors.kv.errors import ClaimLost, Full, GrantsPaused, InvalidArgument, LeaseEnded

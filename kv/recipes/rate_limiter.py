@@ -33,8 +33,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from raft_actors.checks import WAIT, checked, plain
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.checks import WAIT, checked, plain
 from raft_actors.errors import OperationError, ServiceUnavailable
 from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded

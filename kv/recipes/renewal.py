@@ -23,7 +23,7 @@ from weakref import ReferenceType, ref
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
-from raft_actors.clock import REAL, ClientRuntime, Worker
+from raft_actors.common.clock import REAL, ClientRuntime, Worker
 from raft_actors.errors import OperationError, RaftActorsError, Superseded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.leases import encode_renew

@@ -24,7 +24,7 @@ from typing import Final, NoReturn, TypeVar
 
 from raft_actors.client.operation import Request
 from raft_actors.client.redirection import reject_real_client, this_thread
-from raft_actors.closing import Closing
+from raft_actors.common.closing import Closing
 from raft_actors.errors import (
     ClientClosed,
     NoQuorum,

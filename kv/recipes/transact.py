@@ -20,12 +20,12 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Self, TypeVar
 
+from raft_actors.common.retry import Backoff
 from raft_actors.errors import OperationError
 from raft_actors.kv.calls import POLL_S, Late, Mailbox, StoreKey, Waiter, discard_coroutine, run
 from raft_actors.kv.errors import Conflict, InvalidArgument, UseAio
 from raft_actors.kv.protocol.requests import LeaseToken
 from raft_actors.kv.recipes.transaction import AsyncTransaction, Transaction
-from raft_actors.retry import Backoff
 
 T = TypeVar("T")
 

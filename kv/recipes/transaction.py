@@ -23,8 +23,8 @@ from contextlib import ExitStack
 from itertools import chain, islice
 from typing import Any, NoReturn, Self, TypeVar
 
-from raft_actors.checks import checked, plain
 from raft_actors.client.operation import Request
+from raft_actors.common.checks import checked, plain
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.calls import Calls, TransactionScope, Waiter, awaited, blocking, run
 from raft_actors.kv.errors import (

@@ -32,7 +32,7 @@ from typing import Any, ClassVar, Final, TypeVar
 from weakref import ReferenceType, ref
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import ClientRuntime
+from raft_actors.common.clock import ClientRuntime
 from raft_actors.errors import (
     OperationError,
     RaftActorsError,

@@ -26,8 +26,8 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Self
 
-from raft_actors.checks import plain
-from raft_actors.closing import Closing
+from raft_actors.common.checks import plain
+from raft_actors.common.closing import Closing
 from raft_actors.errors import ClientClosed, ServiceUnavailable, Timeout
 from raft_actors.kv.calls import Waiter, discard_coroutine
 from raft_actors.kv.errors import HistoryGone, InvalidArgument

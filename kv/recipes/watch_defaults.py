@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raft_actors.checks import number
+from raft_actors.common.checks import number
 from raft_actors.kv.errors import InvalidArgument
 
 SILENCE_S: Final = 60.0

@@ -34,7 +34,8 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import Worker
+from raft_actors.common.clock import Worker
+from raft_actors.common.retry import Backoff
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, Superseded
 from raft_actors.kv.protocol.watch import (
@@ -51,7 +52,6 @@ from raft_actors.kv.protocol.watch import (
     topic_of,
 )
 from raft_actors.protocol import rejections
-from raft_actors.retry import Backoff
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from raft_actors.application.machine import MachineSource, StateMachine
 from raft_actors.application.ports import ServerPorts
 from raft_actors.application.server import CALLS_MAX, Server
 from raft_actors.application.settings import HostLimits
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
-from raft_actors.failures import Failures
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands
 from raft_actors.kv.protocol.watch import HOLD_MS, encode_answer

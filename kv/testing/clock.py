@@ -20,15 +20,15 @@ from collections.abc import Iterator
 from concurrent.futures import wait
 from typing import Final
 
-from raft_actors.checks import checked, number
 from raft_actors.client.operation import OperationKind, RawRequest
+from raft_actors.common.checks import checked, number
+from raft_actors.common.process import repeating
 from raft_actors.errors import RaftActorsError, Timeout
 from raft_actors.kv.protocol.leases import encode_renew
 from raft_actors.kv.recipes.lease import HeldLease, Phase, unsettled_leases
 from raft_actors.kv.recipes.renewal import Renewer, interval_s
 from raft_actors.kv.stand_ins import Alarm
 from raft_actors.kv.testing.group import MemoryServers
-from raft_actors.process import repeating
 
 ADVANCE_S_MAX: Final = 10 * 366 * 86_400
 ANSWER_S: Final = 30.0

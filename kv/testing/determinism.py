@@ -21,7 +21,7 @@ from typing import Final
 import cloudpickle
 
 from raft_actors.application.machine import StateMachine
-from raft_actors.checks import TIME_LIMIT, checked
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.testing.machine_runs import LOADING, Answers, EntryStart, MachineOutcome, MachinePlan
 

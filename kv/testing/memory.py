@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from raft_actors.application.settings import HostLimits
-from raft_actors.checks import checked
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import monotonic_ms
+from raft_actors.common.checks import checked
+from raft_actors.common.clock import monotonic_ms
+from raft_actors.common.process import repeating
 from raft_actors.core.entries import Command
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -21,7 +22,6 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.testing.clock import ManualClock
 from raft_actors.kv.testing.group import NO_DEADLINE_MS, MemoryGroup, MemoryServers
 from raft_actors.network.names import check_group
-from raft_actors.process import repeating
 from raft_actors.protocol.batches import join_batches, raw_batch
 
 EXPIRE_S: Final = 0.25

@@ -26,15 +26,9 @@ from raft_actors.application.server import CALLS_MAX, Server
 from raft_actors.application.settings import HostLimits, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.application.watchdog import Watchdog
-from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
-from raft_actors.core.types import MemberId, WriteClass
-from raft_actors.errors import ConfigError
-from raft_actors.failures import Failures
-from raft_actors.network.actors import ask, detached, in_fragments
-from raft_actors.network.keepalive import probe_idle_connections
-from raft_actors.network.logs import set_up_logging
-from raft_actors.network.names import recorder_name
-from raft_actors.process import (
+from raft_actors.common.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
+from raft_actors.common.failures import Failures
+from raft_actors.common.process import (
     FreedMemory,
     StallGauge,
     call_until,
@@ -45,6 +39,12 @@ from raft_actors.process import (
     switch_threads_often,
     trim_memory,
 )
+from raft_actors.core.types import MemberId, WriteClass
+from raft_actors.errors import ConfigError
+from raft_actors.network.actors import ask, detached, in_fragments
+from raft_actors.network.keepalive import probe_idle_connections
+from raft_actors.network.logs import set_up_logging
+from raft_actors.network.names import recorder_name
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, Restore, listener_address
 from raft_actors.protocol.batches import raw_batch

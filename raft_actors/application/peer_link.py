@@ -26,19 +26,19 @@ from ray.exceptions import RayError
 
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.server import Server
+from raft_actors.common.process import keep_from_forks
+from raft_actors.common.retry import Backoff
+from raft_actors.common.system import connect, remote_pid, same_user
 from raft_actors.core.types import Incarnation, LogIndex, MemberId
 from raft_actors.network.actors import find_actor, members_with
 from raft_actors.network.names import peer_name
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, encode_slice
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import PROPOSE_KINDS, FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
-from raft_actors.retry import Backoff
-from raft_actors.system import connect, remote_pid, same_user
 
 ITERATION_S: Final = 0.02
 """Seconds of applying after which the event loop's other work may run. An entry is never interrupted."""

@@ -50,11 +50,12 @@ from raft_actors.application.slow_attempts import SlowAttempts
 from raft_actors.application.slow_calls import SlowCalls
 from raft_actors.application.snapshot_sender import SliceReceiver
 from raft_actors.application.versions import versions_of
+from raft_actors.common.failures import FORGET_S, SUCCESSOR_S, Failures, describe
+from raft_actors.common.process import RequestTimes
+from raft_actors.common.retry import Backoff
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import OperationError
-from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.pending import Waits
-from raft_actors.process import RequestTimes
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore
 from raft_actors.protocol.batches import Unreadable
@@ -73,7 +74,6 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.rejections import MachineStopped
-from raft_actors.retry import Backoff
 from raft_actors.sockets.client_listener import Method, Reply
 
 LOG: Final = logging.getLogger("raft_actors.application")

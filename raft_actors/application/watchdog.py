@@ -22,10 +22,10 @@ from collections.abc import Callable
 from itertools import dropwhile
 from typing import Final
 
-from raft_actors.process import keep_from_forks
+from raft_actors.common.process import keep_from_forks
+from raft_actors.common.system import connect, same_user
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.rejections import HUNG_CALL_ADVICE
-from raft_actors.system import connect, same_user
 
 LOG: Final = logging.getLogger("raft_actors.application")
 

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from raft_actors.archive.bucket import Listed
+from raft_actors.common.system import sync
 from raft_actors.errors import BucketError, BucketForbidden, BucketFull, BucketUnreachable, BucketUnsupported
-from raft_actors.system import sync
 
 TEMPORARY: Final = ".raft-actors-writing-"
 LEFTOVER_AGE_S: Final = 3600.0

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from raft_actors.checks import is_uri
+from raft_actors.common.checks import is_uri
 from raft_actors.errors import ConfigError
 
 FOLDER: Final = "file"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raft_actors.archive.calls import TIMEOUT_S, BucketCalls
 from raft_actors.archive.location import FOLDER, parse_location
 from raft_actors.archive.real_bucket import open_cloud
-from raft_actors.checks import is_uri
+from raft_actors.common.checks import is_uri
 from raft_actors.errors import AlreadyExists, BucketError, ConfigError, StorageFailed
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from os import getpid  # the real one: a simulation replaces `os.getpid` in its 
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raft_actors.client.operation import Operation, Result
-from raft_actors.clock import REAL, ClientRuntime, Worker
+from raft_actors.common.clock import REAL, ClientRuntime, Worker
 from raft_actors.errors import OperationError, TooManyCallbacks, UnsupportedEnvironment
 
 log = logging.getLogger(__name__)

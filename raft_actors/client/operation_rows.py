@@ -17,9 +17,9 @@ from functools import partial
 from itertools import count
 from typing import Final, TypeAlias
 
-from raft_actors.checks import checked, number, plain
 from raft_actors.client.operation import OperationReport, Result
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.common.checks import checked, number, plain
+from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.recording.recorder import NullRecorder, Recorder
 from raft_actors.recording.schema import SETUP_CLIENT, STEP_END, STEP_START, Row

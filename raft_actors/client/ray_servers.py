@@ -34,9 +34,10 @@ from typing import Any, Final, TypeAlias
 from ray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLimitExceeded, RayError, RayTaskError
 
 from raft_actors.client.timeouts import finite_s
+from raft_actors.common.failures import describe
+from raft_actors.common.retry import Backoff
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
-from raft_actors.failures import describe
 from raft_actors.network.actors import (
     ACTOR_DOWN,
     ACTOR_ENDED,
@@ -59,7 +60,6 @@ from raft_actors.network.names import check_group, keeper_name, server_name
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.relay.route import RelayRoute
-from raft_actors.retry import Backoff
 from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink, call_once
 
 log = logging.getLogger(__name__)

@@ -46,7 +46,9 @@ from ray.exceptions import RayError
 from raft_actors.client.operation_rows import client_name
 from raft_actors.client.ray_servers import call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
-from raft_actors.clock import Wakeup
+from raft_actors.common.clock import Wakeup
+from raft_actors.common.process import StallGauge
+from raft_actors.common.system import boot_id
 from raft_actors.errors import HeadUnreachable, RecorderUnreachable, UnsupportedEnvironment
 from raft_actors.network.actors import (
     ACTOR_ENDED,
@@ -60,12 +62,10 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.disconnecting import IN_USE, before_disconnect
 from raft_actors.network.names import recorder_name
-from raft_actors.process import StallGauge
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.columns import Lines
 from raft_actors.recording.recorder import RowBuffer, RunClock, compare
 from raft_actors.recording.schema import INT64_MIN, STALL, STALL_MS_MIN, WRITE_OPS, Row
-from raft_actors.system import boot_id
 
 if TYPE_CHECKING:  # the caller of a store that is not recorded need not load it
     from raft_actors.recording.fingerprints import Fingerprinter

@@ -56,7 +56,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
-from raft_actors.checks import DAY_S, TIMEOUT
 from raft_actors.client import outcomes
 from raft_actors.client.batcher import Batcher
 from raft_actors.client.direct import DirectAttempt, FastPath
@@ -75,7 +74,8 @@ from raft_actors.client.operation import (
 from raft_actors.client.route import FIRST_LOSS_MS
 from raft_actors.client.stalls import StallWatch
 from raft_actors.client.timeouts import finite_s
-from raft_actors.clock import REAL, ClientRuntime, TimedQueue
+from raft_actors.common.checks import DAY_S, TIMEOUT
+from raft_actors.common.clock import REAL, ClientRuntime, TimedQueue
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, NoQuorum, OperationError
 from raft_actors.network.actors import head_failure

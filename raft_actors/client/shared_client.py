@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from raft_actors import client
-from raft_actors.checks import TIMEOUT
 from raft_actors.client.futures import DecodedFuture
 from raft_actors.client.generations import Generations
 from raft_actors.client.operation import Request
@@ -33,7 +32,8 @@ from raft_actors.client.redirection import reject_real_client, this_thread
 from raft_actors.client.sender import GroupClient, Observe
 from raft_actors.client.stalls import WAIT_GRACE_S
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
-from raft_actors.clock import REAL, ClientRuntime
+from raft_actors.common.checks import TIMEOUT
+from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import ClientClosed, OperationError
 from raft_actors.network.actors import DIRECT, is_worker
 from raft_actors.network.disconnecting import before_disconnect

@@ -13,7 +13,7 @@ from typing import Final
 
 from raft_actors.client.operation import Operation
 from raft_actors.client.outcomes import sender_stalled
-from raft_actors.clock import ClientRuntime
+from raft_actors.common.clock import ClientRuntime
 
 WAIT_GRACE_S: Final = 5.0
 """Seconds that a call waits beyond its operation's timeout for the sender thread to report the outcome."""

@@ -31,8 +31,8 @@ import ray
 
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.packages import packages_of
+from raft_actors.common.failures import last_line
 from raft_actors.errors import RaftActorsError
-from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import inherited_environment
 from raft_actors.network.head import check_head, note_change

@@ -30,15 +30,16 @@ from raft_actors._version import __version__
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.common.failures import last_line
+from raft_actors.common.preflight import require_calls
+from raft_actors.common.process import repeating
+from raft_actors.common.system import boot_id
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageError, StorageFailed
-from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority_if_needed
-from raft_actors.preflight import require_calls
-from raft_actors.process import repeating
 from raft_actors.storage.directory import is_recreation_interrupted
 from raft_actors.storage.files import Files, ReadCounter
 from raft_actors.storage.inspection import (
@@ -59,7 +60,6 @@ from raft_actors.storage.inspection import (
     unexpanded_root,
 )
 from raft_actors.storage.protection import check_owners
-from raft_actors.system import boot_id
 
 T = TypeVar("T")
 

@@ -25,9 +25,9 @@ import ray
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.application.versions import versions_of
-from raft_actors.checks import Check
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
+from raft_actors.common.checks import Check
 from raft_actors.config import (
     ARCHIVE_SETTINGS,
     MEMBERS_MAX,

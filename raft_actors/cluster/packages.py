@@ -34,8 +34,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import finite_s
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout, UnsupportedEnvironment
-from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head, slices

@@ -41,10 +41,11 @@ from raft_actors.cluster.open_run import find_open_run, forget_open_run, note_op
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.cluster.record_dir import make_run_directory
+from raft_actors.common.failures import last_line
+from raft_actors.common.system import SYNC_DATA_CALL
 from raft_actors.config import RECORD_BYTES_MAX
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecorderUnreachable, StartTimeout
-from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     ACTOR_ENDED,
     ANSWERED_S,
@@ -71,7 +72,6 @@ from raft_actors.recording.member_rows import SAMPLE_INTERVAL_S, Samples, event_
 from raft_actors.recording.open_faults import OpenFaults
 from raft_actors.recording.recorder import RunClock, compare
 from raft_actors.recording.writer import RunFacts, RunWriter
-from raft_actors.system import SYNC_DATA_CALL
 
 COLLECT_INTERVAL_S: Final = SAMPLE_INTERVAL_S
 """Seconds between two fetches of the members' events and gauges. If a member is killed, unfetched rows are lost."""

@@ -18,17 +18,17 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, Unpack
 import ray
 from ray.exceptions import RayError
 
-from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
 from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import limit_s
-from raft_actors.clock import REAL, ClientRuntime
-from raft_actors.closing import Closing
 from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
 from raft_actors.cluster.packages import with_packages
+from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
+from raft_actors.common.clock import REAL, ClientRuntime
+from raft_actors.common.closing import Closing
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.fault_lists import read_list
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options

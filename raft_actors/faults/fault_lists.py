@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from raft_actors.checks import DURATION, checked
+from raft_actors.common.checks import DURATION, checked
 from raft_actors.errors import ConfigError, FaultFailed
 from raft_actors.faults.fault_log import FAULTS_MAX
 from raft_actors.faults.model.plan import RuleBuilder

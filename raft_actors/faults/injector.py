@@ -35,6 +35,7 @@ import ray
 from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
+from raft_actors.common.process import switch_threads_often
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed
 from raft_actors.faults.fault_lists import ListedFault, PlayedList, PlayedLists, ordered_ties, require_capacity
@@ -51,7 +52,6 @@ from raft_actors.network.actors import detached, find_actor
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
-from raft_actors.process import switch_threads_often
 
 LOG: Final = logging.getLogger("raft_actors.faults")
 LONG_POLL_S: Final = 1.0

@@ -38,6 +38,7 @@ import psutil
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.common.system import file_size_limits, file_size_limits_command, set_file_size_limits, sync
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
 from raft_actors.network.actors import ask
@@ -46,7 +47,6 @@ from raft_actors.storage.custom import empty_folder, locked_folder
 from raft_actors.storage.directory import LOCK, SEGMENT_SUFFIX, SNAPSHOT_SUFFIX, open_data_directory
 from raft_actors.storage.files import DIRECTORY_MODE, Files
 from raft_actors.storage.inspection import member_path
-from raft_actors.system import file_size_limits, file_size_limits_command, set_file_size_limits, sync
 
 Undo = Callable[[], None]
 

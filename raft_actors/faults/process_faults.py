@@ -36,9 +36,9 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.cluster.nodes import options_for_node
+from raft_actors.common.failures import describe
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, TargetGone
-from raft_actors.failures import describe
 from raft_actors.faults.fault_log import Fault, FaultLog
 from raft_actors.faults.lasting import SUBJECTS, ActiveFault, LastingFaults, lasting_params
 from raft_actors.faults.model.rules import Node, role_params

@@ -10,8 +10,8 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-from raft_actors.checks import number
 from raft_actors.client.operation import OperationKind
+from raft_actors.common.checks import number
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.model.rules import ROLES, Node, Part, Rule, member_of_node
 from raft_actors.peer.environment import METHODS as RPCS

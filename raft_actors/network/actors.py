@@ -35,6 +35,7 @@ from ray.exceptions import (
     RuntimeEnvSetupError,
 )
 
+from raft_actors.common.system import require_supported_system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
 from raft_actors.network import ray_internals
@@ -48,7 +49,6 @@ from raft_actors.network.disconnecting import (
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.network.pending import Dropped, ignore_drop
-from raft_actors.system import require_supported_system
 
 K = TypeVar("K")
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import psutil
 
-from raft_actors.system import set_keepalive_idle
+from raft_actors.common.system import set_keepalive_idle
 
 IDLE_S: Final = 360
 """Seconds without traffic after which the kernel probes a connection. Ray's callers ping every five minutes while they

@@ -16,8 +16,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raft_actors.clock import Wakeup
-from raft_actors.retry import Backoff
+from raft_actors.common.clock import Wakeup
+from raft_actors.common.retry import Backoff
 
 log = logging.getLogger(__name__)
 

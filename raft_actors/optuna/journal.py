@@ -31,8 +31,8 @@ from urllib.parse import quote
 from optuna.storages.journal import BaseJournalBackend
 
 from raft_actors import ConfigError, IncompatibleVersion, kv
-from raft_actors.checks import checked
 from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import checked
 
 FORMAT: Final = 1
 ID_DIGITS: Final = 16

@@ -13,8 +13,8 @@ import time
 from collections import deque
 from typing import Final, TypedDict
 
+from raft_actors.common.system import boot_id
 from raft_actors.core.types import MemberId
-from raft_actors.system import boot_id
 
 KEPT_MAX: Final = 10_000
 """Most events kept for a recorder. Older events are dropped; the gap in the numbers shows how many."""

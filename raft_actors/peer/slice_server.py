@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from raft_actors.clock import Clock
+from raft_actors.common.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import LogIndex

@@ -29,6 +29,7 @@ from itertools import chain
 from struct import Struct
 from typing import Final, NewType, TypeAlias
 
+from raft_actors.common.system import socket_address
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.protocol.codec import Codec, Malformed
@@ -41,7 +42,6 @@ from raft_actors.protocol.rejections import Overloaded as Overloaded
 from raft_actors.protocol.rejections import ShuttingDown as ShuttingDown
 from raft_actors.protocol.rejections import Superseded as Superseded
 from raft_actors.protocol.slices import SLICE, Slice
-from raft_actors.system import socket_address
 
 Epoch = NewType("Epoch", bytes)
 """16 random bytes, drawn by the server for one attachment to a peer."""

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
-from raft_actors.checks import reject_uri
+from raft_actors.common.checks import reject_uri
 from raft_actors.errors import RunError
 
 _STREAM_FOLDERS: Final = ("/dev", "/dev/fd")

@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final, Protocol
 
+from raft_actors.common.system import boot_id
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.schema import Row
-from raft_actors.system import boot_id
 
 # -- clock and recorder -----------------------------------------------------------------------------------------------
 

@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from raft_actors._version import __version__
-from raft_actors.closing import Closing
+from raft_actors.common.closing import Closing
+from raft_actors.common.system import cpu_count, sync
 from raft_actors.config import MIB, RECORD_BYTES_MAX
 from raft_actors.errors import ConfigError, DaemonFailed
 from raft_actors.recording.columns import Lines, lines_of
@@ -35,7 +36,6 @@ from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RowBuffer, RunClock
 from raft_actors.recording.schema import RUN_FORMAT, UNKNOWN_WRITE, WRITE_OPS, Row
 from raft_actors.recording.spool import Spool, SpoolSegment
-from raft_actors.system import cpu_count, sync
 
 META_FILE: Final = "meta.json"
 RUN_NAME = re.compile(r"(?!\.)[A-Za-z0-9_.-]{1,64}")

@@ -12,9 +12,9 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.common.process import switch_threads_often
 from raft_actors.network.actors import call_with_bytes
 from raft_actors.network.logs import set_up_logging
-from raft_actors.process import switch_threads_often
 from raft_actors.relay.bundles import relay_address
 from raft_actors.relay.forwarder import REPLY_S_MAX, Forwarder
 

@@ -24,12 +24,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
-from raft_actors.process import keep_from_forks
+from raft_actors.common.process import keep_from_forks
+from raft_actors.common.retry import Backoff
+from raft_actors.common.system import bind, native_address
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.relay.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
-from raft_actors.retry import Backoff
 from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink
-from raft_actors.system import bind, native_address
 
 RELAY_VARIABLE: Final = "RAFT_ACTORS_RELAY"
 """A process that has "0" in this environment variable neither starts nor uses a relay."""

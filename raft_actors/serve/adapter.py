@@ -15,7 +15,7 @@ from ray.serve import get_replica_context
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
-from raft_actors.checks import TIME_LIMIT, checked
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.kv.protocol.requests import DELAY
 from raft_actors.serve import replica
 from raft_actors.serve.blocking import run_blocking

@@ -12,8 +12,8 @@ import time
 from typing import Any, Final
 
 from raft_actors import kv
-from raft_actors.checks import checked
-from raft_actors.failures import Failures
+from raft_actors.common.checks import checked
+from raft_actors.common.failures import Failures
 from raft_actors.serve.config import DAY_S, seconds_between
 from raft_actors.serve.task_records import store_queue_name
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
-from raft_actors.checks import Check, checked, number
+from raft_actors.common.checks import Check, checked, number
 from raft_actors.errors import ConfigError
 
 DAY_S: Final = 86_400

@@ -18,8 +18,8 @@ from concurrent.futures import Future, InvalidStateError
 from typing import Final, NoReturn
 
 from raft_actors import kv
+from raft_actors.common.failures import Failures
 from raft_actors.errors import DaemonFailed, RaftActorsError
-from raft_actors.failures import Failures
 from raft_actors.serve.batches import ClaimedItem, TaskBatch, may_be_shared
 from raft_actors.serve.errors import TaskFailed
 from raft_actors.serve.handlers import Handlers

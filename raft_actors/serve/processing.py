@@ -47,9 +47,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raft_actors import kv
+from raft_actors.common.failures import Failures
+from raft_actors.common.retry import Backoff
 from raft_actors.errors import RaftActorsError, ServiceUnavailable
-from raft_actors.failures import Failures
-from raft_actors.retry import Backoff
 from raft_actors.serve.batches import COMMIT_S, ClaimedItem
 from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import TaskFailed, TaskUnprocessable

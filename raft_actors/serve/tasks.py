@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
-from raft_actors.checks import checked, number
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import AlreadyExists, NotFound
 from raft_actors.kv.protocol.requests import DELAY
 from raft_actors.serve.config import YEAR_S, QueueConfig

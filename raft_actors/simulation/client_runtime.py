@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 
-from raft_actors.clock import ClientRuntime, Step, TimedQueue, Worker
+from raft_actors.common.clock import ClientRuntime, Step, TimedQueue, Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, UnsupportedEnvironment
 from raft_actors.kv import cpython

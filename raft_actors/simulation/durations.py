@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, TypeAlias
 
-from raft_actors.checks import checked, each, number
+from raft_actors.common.checks import checked, each, number
 from raft_actors.errors import ConfigError
 
 RangeMs: TypeAlias = tuple[float, float]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raft_actors.checks import each, number
+from raft_actors.common.checks import each, number
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import CoreSettings
 from raft_actors.errors import ConfigError

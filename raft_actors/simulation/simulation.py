@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, 
 
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
-from raft_actors.checks import DURATION, checked, number, plain
 from raft_actors.client.operation_rows import EARLY_S_MAX, unchecked_due_at
 from raft_actors.client.redirection import this_thread
 from raft_actors.client.sender import GroupClient
@@ -25,6 +24,7 @@ from raft_actors.cluster.caller.arguments import record_root
 from raft_actors.cluster.caller.first_write import POLL_S, WRITE_ATTEMPT_MS, empty_write
 from raft_actors.cluster.caller.group import TIMEOUT_S, Group
 from raft_actors.cluster.options import check_members
+from raft_actors.common.checks import DURATION, checked, number, plain
 from raft_actors.config import RECORD_BYTES_MAX, RaftConfig
 from raft_actors.errors import ConfigError, StartTimeout, UnsupportedEnvironment, WrongArgumentType
 from raft_actors.faults.control import Faults

@@ -19,11 +19,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, TypeAlias, cast
 
+from raft_actors.common.process import keep_from_forks
+from raft_actors.common.system import bind, configure_connection, same_user, socket_address
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.system import bind, configure_connection, same_user, socket_address
 
 LOG: Final = logging.getLogger("raft_actors.application")
 

@@ -23,11 +23,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final, NoReturn
 
+from raft_actors.common.process import keep_from_forks
+from raft_actors.common.system import SEND_FLAGS, connect, same_user, send_without_waiting
 from raft_actors.network.pending import Waits
-from raft_actors.process import keep_from_forks
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.system import SEND_FLAGS, connect, same_user, send_without_waiting
 
 READ_BYTES: Final = 256 * 1024
 """The most bytes that the reader thread takes in one read."""

@@ -40,6 +40,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from raft_actors.common.failures import describe
 from raft_actors.core.effects import Record
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, LogIndex, MemberId
@@ -51,7 +52,6 @@ from raft_actors.errors import (
     StorageError,
     StorageFailed,
 )
-from raft_actors.failures import describe
 from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
 from raft_actors.storage.files import DIRECTORY_MODE, Files, closed_after
 from raft_actors.storage.interface import DiskUsage, Recovered, SnapshotSink, SnapshotSource, Storage

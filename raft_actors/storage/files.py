@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raft_actors.system import allocate, filesystem_type, open_unnamed, path_of, sync, sync_data
+from raft_actors.common.system import allocate, filesystem_type, open_unnamed, path_of, sync, sync_data
 
 CREATE_NEW: Final = os.O_RDWR | os.O_CREAT | os.O_EXCL
 OPEN_OR_CREATE: Final = os.O_RDWR | os.O_CREAT

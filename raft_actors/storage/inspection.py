@@ -19,10 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from raft_actors.common.failures import describe
+from raft_actors.common.system import SYNC_DATA_CALL, mount_table
 from raft_actors.core.entries import Configuration, SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId
 from raft_actors.errors import StorageError, UnsupportedEnvironment
-from raft_actors.failures import describe
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.custom import LabelledStorage, delete_labelled, read_label
 from raft_actors.storage.directory import (
@@ -46,7 +47,6 @@ from raft_actors.storage.recovery import recover
 from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import snapshot_names
 from raft_actors.storage.starts import read_starts
-from raft_actors.system import SYNC_DATA_CALL, mount_table
 
 HOME_VARIABLE: Final = "RAFT_ACTORS_HOME"
 DATA_DIR_DEFAULT: Final = "~/.raft_actors"

@@ -22,7 +22,7 @@ from typing import Final
 import ray
 
 from raft_actors import kv
-from raft_actors.system import cpu_count
+from raft_actors.common.system import cpu_count
 
 TURNS: Final = 3
 TURN_S: Final = 0.7

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raft_actors.common.process import freeze_what_lasts
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol.encoded import int_value
@@ -26,7 +27,6 @@ from raft_actors.kv.protocol.queues import ClaimItems, NewItem, encode_claim
 from raft_actors.kv.protocol.requests import Requests, StoreRequest
 from raft_actors.kv.server import change_log
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.process import freeze_what_lasts
 from tests.support.kv.queues import enqueue_of
 
 FACTOR_MAX: Final = 1.5

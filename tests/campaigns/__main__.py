@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from raft_actors.system import cpu_count
+from raft_actors.common.system import cpu_count
 
 CORES: Final = cpu_count()
 

@@ -137,7 +137,7 @@ BANS = (
         pure_only=True,
     ),
     Ban(
-        names=("raft_actors.clock.monotonic_ms", "raft_actors.clock.MonotonicClock"),
+        names=("raft_actors.common.clock.monotonic_ms", "raft_actors.common.clock.MonotonicClock"),
         instead="time arrives in an event or from the Clock that is passed in",
         pure_only=True,
     ),

@@ -1,4 +1,4 @@
-"""Every public call rejects a wrong flag, callback, time or share before it does anything (raft_actors/checks.py).
+"""Every public call rejects a wrong flag, callback, time or share before it does anything (common/checks.py).
 
 The test finds such parameters by their annotations, defaults and names. It calls each function with one wrong argument,
 and with an `Untouchable` for `self` and the other required ones. So a call that begins its work first fails the test.
@@ -152,7 +152,7 @@ def test_every_public_call_rejects_a_wrong_argument_before_anything_happens() ->
                 + kind.cure.format(name=name)
             )
     assert not problems, (
-        "\n".join(problems) + "\n`checked` is in raft_actors/checks.py. It goes above `@dataclass` and "
+        "\n".join(problems) + "\n`checked` is in raft_actors/common/checks.py. It goes above `@dataclass` and "
         "`@contextmanager`, and below `@blocking`. If users never call it, add it to NOT_CALLED_BY_USERS instead."
     )
 
@@ -189,5 +189,5 @@ def test_every_number_of_the_command_lines_has_a_range() -> None:
     ]
     assert not problems, (
         "\n".join(problems) + "\nGive the option `type=click.IntRange(...)`, or for a float `type=Number(RANGE)` "
-        "(raft_actors/command_line.py)."
+        "(raft_actors/common/command_line.py)."
     )

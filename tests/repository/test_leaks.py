@@ -13,7 +13,7 @@ from tests.support.repository.sources import ROOT
 CARELESS = """
 import asyncio, os, threading, time
 from unittest import mock
-from raft_actors import retry
+from raft_actors.common import retry
 from tests.support import leaks
 
 leaks.GRACE_S = 0.05

@@ -30,7 +30,7 @@ BROKEN = [
     (rules.banned_uses, {"raft_actors/cluster/keeper/check.py": "import time\ntime.monotonic()"}, "time arrives"),
     (
         rules.banned_uses,
-        {"kv/server/machine.py": "from raft_actors import clock\nclock.monotonic_ms()"},
+        {"kv/server/machine.py": "from raft_actors.common import clock\nclock.monotonic_ms()"},
         "time arrives in",
     ),
     (

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.repository.sources import ROOT, Source, Sources, parse
 
-HOME = "raft_actors/system.py"
+HOME = "raft_actors/common/system.py"
 OF_ONE_SYSTEM = re.compile(
     r"(os\.(fsync|fdatasync|posix_f|O_TMPFILE|sched_|setpriority|pidfd|eventfd|memfd|uname)|sys\.platform|platform\.system"
     r"|socket\.(SO_PEERCRED|TCP_KEEPIDLE|TCP_KEEPALIVE|MSG_|SOCK_SEQPACKET)|select\.(epoll|kqueue)|time\.CLOCK_BOOTTIME"

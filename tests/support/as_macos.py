@@ -4,7 +4,7 @@ With $RAFT_ACTORS_TEST_AS_MACOS set, pytest and Ray's workers call `imitate` bef
 own names are then missing from `os`, `socket` and `time`, and the calls of macOS take their place.
 
 The numbers and structures here are written from the headers of Apple's kernel (XNU), apart from those in
-raft_actors/system.py. The imitation shows that our code fits what those sources say, not that a Mac behaves so.
+raft_actors/common/system.py. The imitation shows that our code fits what those sources say, not that a Mac behaves so.
 """
 
 from __future__ import annotations

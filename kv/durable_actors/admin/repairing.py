@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from raft_actors.checks import checked
+from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv import MISSING, USE_DEFAULT, Client
 from raft_actors.kv.durable_actors.admin.inspection import is_collection

@@ -47,6 +47,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from raft_actors.common.retry import Backoff
 from raft_actors.errors import ClientClosed, OperationError, ServiceUnavailable, Superseded, UnknownStore
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.commit.lease import timing_of
@@ -69,7 +70,6 @@ from raft_actors.kv.durable_actors.store import (
 )
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.types import Encoded, Versioned
-from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

@@ -11,7 +11,7 @@ import inspect
 import math
 from typing import Final
 
-from raft_actors.checks import number, plain
+from raft_actors.common.checks import number, plain
 from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from ray import cloudpickle
 
-from raft_actors.checks import checked, number
 from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import ConfigError
 from raft_actors.kv import Config
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED

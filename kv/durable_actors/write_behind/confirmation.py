@@ -17,8 +17,8 @@ from typing import Any
 
 from ray.exceptions import RayTaskError
 
-from raft_actors.checks import checked
 from raft_actors.client.timeouts import finite_s, limit_s
+from raft_actors.common.checks import checked
 from raft_actors.errors import Timeout
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import target_of

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from math import inf
 
 from raft_actors.archive.uploading.inputs import Context
+from raft_actors.common.retry import Backoff
 from raft_actors.errors import ArchiveRejected, BucketError, StorageError
-from raft_actors.retry import Backoff
 
 
 @dataclass(slots=True)

@@ -23,9 +23,9 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from raft_actors import cluster
-from raft_actors.checks import is_uri, reject_uri
 from raft_actors.cluster.caller.start_configs import RestorePoint, to_options
 from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, PARAMETERS, GroupOptions
+from raft_actors.common.checks import is_uri, reject_uri
 from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import inherited_environment

@@ -34,6 +34,7 @@ from raft_actors.cluster.keeper.admission import first_nodes, unexpanded_roots
 from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey_from_job
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import takes
+from raft_actors.common.failures import last_line
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import (
@@ -46,7 +47,6 @@ from raft_actors.errors import (
     SnapshotFailed,
     SnapshotGone,
 )
-from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     answer_of,
     answers_of,

@@ -17,7 +17,6 @@ from typing import Any, Final
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
-from raft_actors.checks import TIME_LIMIT, callback, checked, unchecked
 from raft_actors.client.discovery import CONNECT_TIMEOUT_S, group_options, may_have_faults, recorder_of
 from raft_actors.client.operation import FlushRequest, Request
 from raft_actors.client.operation_rows import Records
@@ -26,8 +25,6 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import Requester, SharedClient, share_client
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
-from raft_actors.clock import REAL, ClientRuntime
-from raft_actors.closing import Closing
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
@@ -48,6 +45,9 @@ from raft_actors.cluster.caller.status import (
 )
 from raft_actors.cluster.deadline import total_limit_s
 from raft_actors.cluster.options import Began
+from raft_actors.common.checks import TIME_LIMIT, callback, checked, unchecked
+from raft_actors.common.clock import REAL, ClientRuntime
+from raft_actors.common.closing import Closing
 from raft_actors.config import RECOVER_AFTER, REPLACE_AFTER, RaftConfig
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.network.actors import (

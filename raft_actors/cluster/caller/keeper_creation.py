@@ -32,8 +32,8 @@ from raft_actors.cluster.phases import (
     STARTING_KEEPER,
     PhaseReporter,
 )
+from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout
-from raft_actors.failures import last_line
 from raft_actors.network.actors import (
     create_or_find,
     find_actor,

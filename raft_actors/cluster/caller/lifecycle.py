@@ -49,10 +49,10 @@ from raft_actors.cluster.phases import (
 )
 from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.record_dir import check_record_dir
+from raft_actors.common.failures import last_line
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
-from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
     ACTOR_DOWN,

@@ -30,7 +30,6 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
 from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
 
-from raft_actors.checks import TIME_LIMIT, checked
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import ask_members, ask_membership, members_with_actors, peers_of
@@ -41,6 +40,7 @@ from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
 from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey_from_job
 from raft_actors.cluster.placement import names
+from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded

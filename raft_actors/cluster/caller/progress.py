@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
 from raft_actors.cluster.phases import STARTING_KEEPER, phase_of
-from raft_actors.process import repeating
+from raft_actors.common.process import repeating
 
 REFRESH_S: Final = 0.1
 QUIET_S: Final = 3.0

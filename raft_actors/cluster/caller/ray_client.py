@@ -29,7 +29,6 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.checks import is_uri
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.lifecycle import Progress
 from raft_actors.cluster.caller.progress import progress_of_start
@@ -37,8 +36,9 @@ from raft_actors.cluster.caller.start_configs import to_options
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import STARTING_KEEPER, PhaseReporter
+from raft_actors.common.checks import is_uri
+from raft_actors.common.failures import last_line
 from raft_actors.errors import OperationError, Outcome, RaftActorsError, StartTimeout, Timeout
-from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head

@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
-from raft_actors.checks import checked, number
+from raft_actors.common.checks import checked, number
 from raft_actors.config import RETAIN, UPLOAD_EVERY
 from raft_actors.errors import ConfigError
 

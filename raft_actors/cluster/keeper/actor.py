@@ -37,6 +37,7 @@ from raft_actors.cluster.nodes import group_resource
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.packages import OURS, supply_from
 from raft_actors.cluster.repetition import origin_in
+from raft_actors.common.process import niceness
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import (
     detached,
@@ -45,7 +46,6 @@ from raft_actors.network.actors import (
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
-from raft_actors.process import niceness
 
 STOP_TIMEOUT_S: Final = 15.0
 """Seconds that `stop` waits for the running check to end."""

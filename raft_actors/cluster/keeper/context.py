@@ -24,9 +24,9 @@ from raft_actors.cluster.keeper.state import ActorList, Answers, KeeperState
 from raft_actors.cluster.keeper.surveying import NodeSurveyor
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import ArchiveInUse, RaftActorsError
-from raft_actors.failures import Failures
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
 

@@ -40,9 +40,9 @@ from raft_actors.cluster.nodes import (
 )
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
+from raft_actors.common.process import end_process
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head
-from raft_actors.process import end_process
 from raft_actors.storage.inspection import Holds, inspect_with
 
 

@@ -58,10 +58,10 @@ from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_draining, names, pin_of, takes, zone_with_majority, zones_of
+from raft_actors.common.failures import Failures
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
 from raft_actors.core.events import Change, ChangeRequested, RemoveMember, TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.failures import Failures
 from raft_actors.network.names import shell_command
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState

@@ -21,10 +21,10 @@ from raft_actors.cluster.keeper.check import run_check
 from raft_actors.cluster.keeper.context import KeeperContext, StartRejected
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.options import GroupOptions, StartProgress
+from raft_actors.common.failures import describe
+from raft_actors.common.retry import Backoff
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
-from raft_actors.failures import describe
-from raft_actors.retry import Backoff
 
 ADVANCING_INTERVAL_S: Final = 0.02
 """Seconds to wait after a check in which a start has advanced. The next step is then often only a moment away."""

@@ -32,7 +32,6 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
 from raft_actors.client.discovery import RunningOptions
-from raft_actors.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import GroupOptions, StartProgress
@@ -46,6 +45,7 @@ from raft_actors.cluster.restore.other_archive import OtherArchive
 from raft_actors.cluster.restore.own_archive import OwnArchive
 from raft_actors.cluster.restore.ports import RestorerPorts
 from raft_actors.cluster.restore.sources import BackupChunks, archive_source, backup_source
+from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecoveryRejected

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, fields
 from random import Random
 from typing import Final, Generic, TypeAlias, TypeVar, Unpack
 
-from raft_actors.checks import SHARE, checked
+from raft_actors.common.checks import SHARE, checked
 from raft_actors.faults.model.networks import NETWORK, RoundTripsMs, network_rules
 from raft_actors.faults.model.rules import (
     SYNC_MS,

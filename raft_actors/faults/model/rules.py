@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias, TypedDict
 
-from raft_actors.checks import SHARE, number
+from raft_actors.common.checks import SHARE, number
 
 Node: TypeAlias = int | str
 """A member's number, `"s0"` for the server of member 0, or a client's label. `Faults` also takes "leader" and

@@ -45,7 +45,7 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.clock import TimedQueue, Wakeup, monotonic_ms
+from raft_actors.common.clock import TimedQueue, Wakeup, monotonic_ms
 from raft_actors.faults.model.plan import Plan, RuleCounts
 from raft_actors.faults.model.rules import Message, Node, Part, Rule
 from raft_actors.faults.model.transit import Action, HeldCall, Orders, Report, Transit

@@ -11,11 +11,11 @@ import time
 from contextlib import closing
 from functools import partial
 
+from raft_actors.common.process import StallGauge, freeze_what_lasts
 from raft_actors.peer.daemons.queues import Queues
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.replication.timers import PeerTimers
-from raft_actors.process import StallGauge, freeze_what_lasts
 from raft_actors.recording.schema import STALL, STALL_MS_MIN
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from functools import partial
 
-from raft_actors.clock import Clock
+from raft_actors.common.clock import Clock
 from raft_actors.peer.daemons.queues import Queues
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.replication.timers import PeerTimers

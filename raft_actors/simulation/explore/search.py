@@ -12,9 +12,9 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from raft_actors.checks import checked, plain
 from raft_actors.cluster.caller.arguments import record_root
 from raft_actors.cluster.caller.progress import QUIET_S, ProgressLog, refreshing
+from raft_actors.common.checks import checked, plain
 from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
 from raft_actors.simulation.explore.machine_check import AppliedCommands

@@ -14,9 +14,9 @@ from raft_actors.application.server import Server
 from raft_actors.application.settings import HostLimits
 from raft_actors.application.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
 from raft_actors.application.snapshot_sender import SnapshotSender
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
 from raft_actors.errors import SnapshotFailed, SnapshotGone
-from raft_actors.failures import Failures
 from raft_actors.kv.server.store_server import StoreServer
 from raft_actors.protocol.application_messages import Attached, NotReady, Restore
 from raft_actors.protocol.frames import IpcKind

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol, TypeVar
 
-from raft_actors.clock import Clock
+from raft_actors.common.clock import Clock
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import CoreSettings, MemberId, RpcId

@@ -27,8 +27,8 @@ from typing import Any, Final, NoReturn, TypeVar
 from raft_actors.client import futures
 from raft_actors.client.redirection import this_thread
 from raft_actors.client.shared_client import Requester
-from raft_actors.clock import Wakeup
 from raft_actors.cluster.caller.group import AsyncGroup, Group
+from raft_actors.common.clock import Wakeup
 from raft_actors.kv import cpython
 from raft_actors.kv.client import Client
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US, SimulatedLoop

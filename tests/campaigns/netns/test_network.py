@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raft_actors.system import boot_id
+from raft_actors.common.system import boot_id
 from tests.campaigns.netns.network import Network, missing
 
 SENT = "import socket, sys; socket.socket(type=socket.SOCK_DGRAM).sendto(b'x', (sys.argv[1], 4711))"
@@ -63,7 +63,7 @@ def test_a_link_drops_packets_until_each_of_its_cuts_is_repaired(network: Networ
 
 
 def test_each_host_keeps_a_boot_id_of_its_own(network: Network) -> None:
-    command = sys.executable, "-c", "from raft_actors.system import boot_id; print(boot_id(), end='')"
+    command = sys.executable, "-c", "from raft_actors.common.system import boot_id; print(boot_id(), end='')"
     first, second, again = (subprocess.check_output(network.on(host, *command), text=True) for host in (0, 1, 0))
     assert len({first, second, boot_id()}) == 3
     assert again == first

@@ -14,10 +14,10 @@ from click.testing import CliRunner
 
 import raft_actors
 from raft_actors import kv
+from raft_actors.common.retry import RetryTimer
 from raft_actors.errors import OperationError, Overloaded
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.cli.main import cli
-from raft_actors.retry import RetryTimer
 from tests.support.cluster.world import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster")]

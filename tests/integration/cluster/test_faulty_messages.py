@@ -14,6 +14,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
+from raft_actors.common.system import connect
 from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
 from raft_actors.kv.protocol.results import decode_version
@@ -33,7 +34,6 @@ from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import Hello, encode_envelope, encode_hello
-from raft_actors.system import connect
 from tests.support import error_cases
 from tests.support.cluster.world import FAST, all_running, eventually, shutting_down
 

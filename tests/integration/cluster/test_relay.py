@@ -19,13 +19,13 @@ from raft_actors import kv
 from raft_actors.client import ray_servers
 from raft_actors.cluster import release
 from raft_actors.cluster.keeper.relays import Relays
+from raft_actors.common.system import native_address, remote_pid
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.network.actors import call_with_bytes, find_actor, this_node_id
 from raft_actors.network.names import server_name
 from raft_actors.relay.bundles import relay_address
 from raft_actors.relay.route import BUSY_PROCESSES_MIN
-from raft_actors.system import native_address, remote_pid
 from tests.support.cluster.world import (
     FAST,
     PATIENCE_S,

@@ -16,7 +16,7 @@ from unittest import mock
 
 from raft_actors.client.operation import Operation
 from raft_actors.client.sender import GroupClient, Servers, _HandedOver
-from raft_actors.clock import ClientRuntime, Step
+from raft_actors.common.clock import ClientRuntime, Step
 from raft_actors.kv.recipes import lease, queue_calls
 
 CALL: Final[ContextVar[bytes]] = ContextVar("call", default=b"")

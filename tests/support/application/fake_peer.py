@@ -14,11 +14,11 @@ from contextlib import asynccontextmanager
 from types import TracebackType
 
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
+from raft_actors.common.system import bind, socket_address
 from raft_actors.core.types import DirectoryId, LogIndex
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attach, Attached, ClusterId
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
-from raft_actors.system import bind, socket_address
 from tests.support.application.builders import encoded
 
 LONG_S = 20.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from raft_actors import kv
-from raft_actors.clock import ClientRuntime, Step, Worker
+from raft_actors.common.clock import ClientRuntime, Step, Worker
 from raft_actors.kv.calls import POLL_S
 from raft_actors.kv.recipes import renewal
 from tests.support.client.world import FakeServers

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S
+from raft_actors.common.clock import ACTOR_LEASE_S, ACTOR_LEASE_WAIT_S
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
 from raft_actors.kv.durable_actors.commit.lease import LeaseTiming

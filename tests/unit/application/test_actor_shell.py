@@ -18,9 +18,9 @@ from raft_actors.application import actor as actor_module
 from raft_actors.application import server as server_module
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.proposals import DUPLICATE
+from raft_actors.common.process import GIVE_BACK_BYTES
 from raft_actors.core.entries import Command
 from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.process import GIVE_BACK_BYTES
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import (
     Applied,

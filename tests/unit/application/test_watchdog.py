@@ -14,8 +14,8 @@ from raft_actors.application import snapshot_transfer, watchdog
 from raft_actors.application.applier import Applier
 from raft_actors.application.machine import create_machine
 from raft_actors.application.settings import SessionLimits
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
-from raft_actors.failures import Failures
 from raft_actors.peer.listener import ServerListener
 from raft_actors.protocol.application_messages import NotReady, Provenance, listener_address
 from tests.support.application.builders import Journal, apply, attached_applier, batch, entry

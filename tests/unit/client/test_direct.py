@@ -27,7 +27,7 @@ from raft_actors.client.direct import DirectAttempt
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import ClientRuntime
+from raft_actors.common.clock import ClientRuntime
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, OperationError, Timeout
 from raft_actors.protocol.client_messages import decode_query

@@ -22,10 +22,10 @@ from raft_actors import kv
 from raft_actors.client import remote_recorder, shared_client
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.sender import GroupClient
+from raft_actors.common.process import keep_from_forks
 from raft_actors.faults.control import ActorLink, Faults
 from raft_actors.kv.config import Limits
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.process import keep_from_forks
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock
 from tests.support import error_cases

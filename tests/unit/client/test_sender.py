@@ -19,7 +19,7 @@ import pytest
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import ClientRuntime
+from raft_actors.common.clock import ClientRuntime
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError, Overloaded, Timeout
 from tests.support.application.builders import Journal

@@ -9,8 +9,8 @@ from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
 from raft_actors.cluster.keeper.actor import Keeper
 from raft_actors.cluster.keeper.metrics import METRICS, MetricsExport, samples
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
-from raft_actors.failures import Failures
 from tests.support.cluster.metrics import answers, labels_by_name
 from tests.unit.cluster.options import options_of
 

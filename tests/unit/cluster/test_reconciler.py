@@ -12,11 +12,11 @@ from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.reconciler import Reconciler
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.common.failures import Failures
 from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
-from raft_actors.failures import Failures
 from raft_actors.peer.membership import Membership, MemberView
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of

@@ -24,7 +24,7 @@ import psutil
 import pytest
 
 import raft_actors.faults.node_agent
-from raft_actors import system
+from raft_actors.common import system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
 from raft_actors.faults.node_agent import CHUNK_BYTES, NodeAgent

@@ -16,7 +16,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import REAL
+from raft_actors.common.clock import REAL
 from raft_actors.core.types import MemberId
 from raft_actors.kv.recipes import lease as leases
 from tests.support.kv.waiters import LONG_S, until

@@ -16,9 +16,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from raft_actors.common.failures import Failures
+from raft_actors.common.system import bind, native_address
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, Term, WriteClass
-from raft_actors.failures import Failures
 from raft_actors.peer import listener as listener_module
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.environment import LinkToServer
@@ -36,7 +37,6 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.slices import Slice
-from raft_actors.system import bind, native_address
 from tests.support.application.builders import EPOCH, Committed, apply_request
 from tests.support.application.fake_peer import attached, fresh_address
 from tests.support.peer.running import LONG_S, wait_for

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.clock import MonotonicClock
+from raft_actors.common.clock import MonotonicClock
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ElectionTimedOut, PeerStarted, RequestReceived

@@ -10,8 +10,8 @@ import pytest
 from ray.exceptions import ActorDiedError, OutOfMemoryError
 
 import raft_actors.network.actors
+from raft_actors.common.failures import Failures
 from raft_actors.core.types import EntryId, MemberId
-from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, FRAGMENT_BYTES
 from raft_actors.peer import transport
 from raft_actors.peer.environment import Fetched, SliceLost

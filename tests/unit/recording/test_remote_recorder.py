@@ -26,6 +26,7 @@ from raft_actors.client.discovery import recorder_of
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
+from raft_actors.common.system import boot_id
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
@@ -34,7 +35,6 @@ from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock
 from raft_actors.recording.schema import Row
-from raft_actors.system import boot_id
 from tests.support.kv.durable import PlayedProcess
 from tests.support.kv.waiters import until
 

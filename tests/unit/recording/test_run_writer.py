@@ -16,13 +16,13 @@ from typing import Any
 
 import pytest
 
+from raft_actors.common.system import boot_id
 from raft_actors.errors import DaemonFailed, RunError
 from raft_actors.recording.columns import lines_of
 from raft_actors.recording.recorder import NullRecorder, Recorder, RunClock, compare
 from raft_actors.recording.schema import Row
 from raft_actors.recording.spool import Spool, segment_files
 from raft_actors.recording.writer import RunFacts, RunWriter, new_run_directory
-from raft_actors.system import boot_id
 from tests.support import error_cases
 
 FACTS = RunFacts(cluster_size=3, nodes=("a", "b"), versions={"ray": "2.60.0"})

@@ -21,11 +21,11 @@ from unittest import mock
 import pytest
 
 from raft_actors.client.direct import REQUEST_BYTES_MAX
+from raft_actors.common.system import bind, connect, socket_address
 from raft_actors.protocol.frames import FrameReader, IpcKind, encode_frame
 from raft_actors.sockets import client_listener, server_link
 from raft_actors.sockets.client_listener import CALLS_MAX, ClientListener
 from raft_actors.sockets.server_link import LinkEnded, NoAnswer, NotSent, ServerLink, is_link_thread
-from raft_actors.system import bind, connect, socket_address
 from tests.support.client.sockets import Server
 from tests.support.peer.running import wait_for
 

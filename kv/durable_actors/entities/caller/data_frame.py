@@ -19,8 +19,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
-from raft_actors.failures import describe
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix

@@ -21,8 +21,8 @@ from functools import partial
 from types import CodeType
 from typing import Any, Final
 
-from raft_actors.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.client.timeouts import limit_s
+from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.errors import ConfigError
 from raft_actors.kv.durable_actors.collection_keys import (
     PROTOCOL,

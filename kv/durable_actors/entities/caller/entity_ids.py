@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from numbers import Integral, Number
 from typing import Final
 
-from raft_actors.checks import plain
+from raft_actors.common.checks import plain
 from raft_actors.kv.errors import InvalidArgument
 
 ID_BYTES_MAX: Final = 200

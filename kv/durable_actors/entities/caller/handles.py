@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
-from raft_actors.checks import checked, number
+from raft_actors.common.checks import checked, number
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, state_prefix

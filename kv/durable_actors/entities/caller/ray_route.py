@@ -23,6 +23,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.common.process import repeating
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, hosts_in
 from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
@@ -46,7 +47,6 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority
-from raft_actors.process import repeating
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

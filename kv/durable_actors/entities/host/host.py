@@ -46,6 +46,7 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.client.timeouts import finite_s
+from raft_actors.common.process import trim_memory
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId, state_prefix
 from raft_actors.kv.durable_actors.entities.envelopes import CallEnvelope, HostHandle
@@ -69,7 +70,6 @@ from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
-from raft_actors.process import trim_memory
 from raft_actors.recording.schema import HOST_START, HOST_STOP
 
 LOG: Final = logging.getLogger("raft_actors.kv")

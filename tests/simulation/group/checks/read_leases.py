@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.reads import ReadLease
-from raft_actors.clock import Clock
+from raft_actors.common.clock import Clock
 from tests.simulation.group.checks.violation import Violation
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.clock import REAL
+from raft_actors.common.clock import REAL
 from raft_actors.kv.recipes import rate_limiter
 from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.support.kv.apis import Api

@@ -19,10 +19,11 @@ from unittest import mock
 
 import pytest
 
-from raft_actors import clock, kv
+from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.sender import NOT_SENT, GroupClient
-from raft_actors.clock import LEASE_CLOCK
+from raft_actors.common import clock
+from raft_actors.common.clock import LEASE_CLOCK
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.kv.recipes import lease as leases
 from raft_actors.kv.recipes import renewal

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.clock import REAL
+from raft_actors.common.clock import REAL
 from raft_actors.kv import client
 from raft_actors.kv.recipes import rate_limiter
 from tests.support import error_cases

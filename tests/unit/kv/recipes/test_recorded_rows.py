@@ -21,7 +21,7 @@ import pytest
 import raft_actors
 from raft_actors import kv
 from raft_actors.client import operation_rows
-from raft_actors.clock import REAL
+from raft_actors.common.clock import REAL
 from raft_actors.recording.columns import columns_of
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.schema import OPS, Row

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from raft_actors.checks import Check, reject_uri
+from raft_actors.common.checks import Check, reject_uri
 
 
 class Number(click.types.FloatParamType):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from raft_actors.retry import Backoff, RetryTimer
+from raft_actors.common.retry import Backoff, RetryTimer
 
 
 def test_a_backoff_doubles_up_to_its_longest_pause_until_it_is_reset() -> None:

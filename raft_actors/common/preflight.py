@@ -17,9 +17,9 @@ from typing import Final
 import psutil
 import xxhash
 
+from raft_actors.common.failures import describe
+from raft_actors.common.system import bind, connect, is_writable, require_supported_system, same_user, socket_address
 from raft_actors.errors import UnsupportedEnvironment
-from raft_actors.failures import describe
-from raft_actors.system import bind, connect, is_writable, require_supported_system, same_user, socket_address
 
 
 def require_calls() -> None:

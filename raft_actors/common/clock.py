@@ -23,8 +23,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
+from raft_actors.common.system import clock_that_counts_sleep
 from raft_actors.errors import UnsupportedEnvironment
-from raft_actors.system import clock_that_counts_sleep
 
 T = TypeVar("T")
 

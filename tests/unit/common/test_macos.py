@@ -1,4 +1,4 @@
-"""The branches for macOS in raft_actors/system.py. On Linux they run against tests/support/as_macos.py."""
+"""The branches for macOS in raft_actors/common/system.py. On Linux they run against tests/support/as_macos.py."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors import system
+from raft_actors.common import system
 from raft_actors.kv.cli import doctor
 from raft_actors.protocol.application_messages import listener_address
 from raft_actors.relay.bundles import relay_address
@@ -164,7 +164,7 @@ def test_the_machine_has_a_boot_id_cores_and_a_clock_that_counts_sleep(macos: An
 
 @pytest.mark.long
 def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() -> None:
-    program = "import tests.conftest, raft_actors.system; print(raft_actors.system.sys.platform)"
+    program = "import tests.conftest, raft_actors.common.system; print(raft_actors.common.system.sys.platform)"
     environment = os.environ | {as_macos.VARIABLE: "1"}
     printed = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment)
     assert printed == b"darwin\n"

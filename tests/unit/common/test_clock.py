@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raft_actors.clock import TimedQueue, Wakeup
+from raft_actors.common.clock import TimedQueue, Wakeup
 
 LONG_S = 20.0
 

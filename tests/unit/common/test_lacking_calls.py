@@ -16,10 +16,10 @@ from typing import Any, NoReturn
 
 import pytest
 
-from raft_actors import process, system
+from raft_actors.common import process, system
+from raft_actors.common.preflight import require_calls
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryNotWritable, StorageError, UnsupportedEnvironment
-from raft_actors.preflight import require_calls
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
 from raft_actors.storage.wal import FileStorage

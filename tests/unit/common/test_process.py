@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from raft_actors import process
-from raft_actors.process import GIVE_BACK_BYTES, KEPT_S, FreedMemory, StallGauge, give_memory_back
+from raft_actors.common import process
+from raft_actors.common.process import GIVE_BACK_BYTES, KEPT_S, FreedMemory, StallGauge, give_memory_back
 from tests.support.peer.running import LONG_S, wait_for
 
 NAME = "give memory back"
