@@ -97,7 +97,12 @@ class Actor:
             reject("an actor's __ray_shutdown__")
         constructor = (lambda: None) if cls.__init__ is object.__init__ else _bound(cls, "__init__")  # type: ignore[misc]
         self._creation = RemoteCall(owner, cls.__name__, constructor, args, kwargs, Retries(0), 0)
-        self._code = self._cluster.export(cls, _own_attributes(cls))
+        try:
+            self._code = self._cluster.export(cls, _own_attributes(cls))
+        except TypeError as error:
+            if _is_imported(cls):  # Ray would import it in each process, instead of pickling it
+                reject(f"an actor whose class attribute cannot be copied ({error})", "set the attribute in __init__")
+            raise
         self._waiting: dict[RayWorker, list[RemoteCall]] = {}
         """By caller."""
         self._sent: list[RemoteCall] = []

@@ -540,6 +540,13 @@ def generic_actor(log):
 LIBRARY_LOCK = threading.Lock()
 
 
+class LibraryWithLocks:
+    locks = {"a": threading.Lock()}
+
+    def count(self):
+        return len(self.locks)
+
+
 class LibraryBase:
     @staticmethod
     def is_locked():
@@ -554,6 +561,11 @@ def imported_base_class_is_not_pickled(log):
             return self.is_locked()
 
     return outcome(Derived.remote().ask.remote())
+
+
+@on_ray(1, is_simulated=False)
+def imported_class_with_a_container_of_locks(log):
+    return outcome(ray.remote(LibraryWithLocks).remote().count.remote())
 
 
 @on_ray("Task:StopIteration")
