@@ -3,8 +3,8 @@
 checks.py         rejects a wrong argument of a public call
 clock.py          the machine's clocks, and the interfaces through which a simulation passes in its own
 closing.py        the base class of objects that a `with` block closes
-command_line.py   the types of the command lines' numbers and paths
-failures.py       exceptions that keep recurring in a retry loop
+command_line.py   argument types for numbers and paths on a command line
+failures.py       tracks the errors that repeat in a retry loop
 preflight.py      checks that a node has the system calls that members need
 process.py        keeps a process's pauses short and its memory small
 retry.py          exponential backoff

@@ -1,4 +1,4 @@
-"""The calls that the archive adds to a Raft peer. They add nothing without an archive, or if the peer does not run."""
+"""The calls that the archive adds to a Raft peer. They act only if the peer runs and has an archive."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ class ArchivingPeer(MaintainablePeer):
     # -- calls of other peers -----------------------------------------------------------------------------------------
 
     def supersede(self, *data: bytes) -> bytes | None:
-        """Handle another peer's notice that the archive has another owner. Returns None unless it is on our disk."""
+        """Handle another peer's notice that the archive has another owner. Returns None until the notice is saved."""
         uploads = self._extension.uploads
         return None if uploads is None else uploads.receive_notice(b"".join(data))
 
     def is_restorable(self, *data: bytes) -> bytes | None:
-        """Answer a pending peer, which sends its cluster id. Returns None unless this peer knows that the generation
-        is restorable."""
+        """Answer a peer that awaits the group's first snapshot, and sends its cluster id. Returns empty bytes if this
+        peer knows that the archive has that snapshot, else None."""
         uploads = self._extension.uploads
         return None if uploads is None else uploads.confirm(b"".join(data))
 
     # -- a shutdown or a drain ----------------------------------------------------------------------------------------
 
     def close_log(self, closed_s: float, archive_index: int = 0) -> object:
-        """Also begins to upload the log, and a snapshot that covers `archive_index` unless that is 0."""
+        """Closes the log, and begins to upload it. Unless `archive_index` is 0, a snapshot that covers it follows."""
         closed = super().close_log(closed_s)
         uploads = self._extension.uploads
         if uploads is None or not isinstance(closed, ClosedLog):
@@ -51,8 +51,8 @@ class ArchivingPeer(MaintainablePeer):
 
     def end_archive(self, timeout_s: float, closed_s: float, verifies: bool = False) -> bool:
         """Before a shutdown: reject writes for `closed_s`. If a majority confirms that this peer leads, upload its
-        whole log, check the archive, and mark the orderly end. Returns whether it has. Raises `FlushFailed` and
-        `Superseded`.
+        whole log, check the archive, and mark the orderly end. Returns whether all that was done. Raises `FlushFailed`
+        and `Superseded`.
 
         `verifies`: the check reads the archive's newest restore point back, instead of only listing its objects.
         """
