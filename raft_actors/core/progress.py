@@ -32,7 +32,7 @@ class Progress:
     acked_beat: int = 0
     """Highest read-index round that the member answered (dissertation §6.4)."""
     writing_after: LogIndex = LogIndex(0)
-    """The durable index that the member last reported during a write."""
+    """The durable index that the member last reported during a write. Its entry there may differ from ours."""
     restarted: bool = False
     """Whether the member restarted during this leadership; `match_index` may then be below what it acknowledged."""
     free_space: FreeSpace | None = None

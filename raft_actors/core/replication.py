@@ -144,8 +144,8 @@ def _lacks_space(state: State, progress: Progress) -> bool:
 def broadcast(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
     """Start a new round with one message to every other member: heartbeat, commit index, read-index beat, or probe.
 
-    Heartbeats are sent even while appends are in flight (Raft §5.2: they "prevent election timeouts"). They start from
-    the member's known match, so they cannot be rejected because an append has not arrived yet.
+    Heartbeats are sent even while appends are in flight (Raft §5.2: they "prevent election timeouts"). They follow an
+    entry that the member has reported, so they cannot be rejected because an append has not arrived yet.
     """
     assert now_ms >= leading.since_ms, "the clock went back"
     count_log_time(state, leading, now_ms)
@@ -188,9 +188,15 @@ def _offer_snapshot(state: State, leading: Leading, progress: Progress, out: lis
 
 def _send_heartbeat(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
     """Send a heartbeat whose previous entry is the member's `match_index`. If that entry is compacted, the previous
-    entry is the genesis, which every follower accepts (following.py)."""
-    known = progress.match_index >= state.log.base.index
-    prev = state.log.entry_id_at(progress.match_index) if known else GENESIS_ID
+    entry is the genesis, which every follower accepts (following.py).
+
+    On a very slow disk, every probe may time out although its entries get written. So during a probe, the heartbeat
+    tests the durable index that the member has reported, and its reply can acknowledge those entries.
+    """
+    index = progress.match_index
+    if progress.probing and index < progress.writing_after <= state.log.last.index:
+        index = progress.writing_after
+    prev = state.log.entry_id_at(index) if index >= state.log.base.index else GENESIS_ID
     _send(state, leading, progress, prev, (), out)
 
 
@@ -240,8 +246,8 @@ def handle_follower_reply(
     if reply.match_index > state.log.last.index:
         return DropReason.IMPOSSIBLE_MATCH
     beat = min(reply.beat, leading.beat)
-    is_probe = rpc_id in progress.appends  # only its reply can end a probe, so that reply counts in full
-    if isinstance(reply, AppendEntriesReply) and reply.writing_after is not None and not is_probe:
+    finds_match = rpc_id in progress.appends or reply.match_index > progress.match_index  # so it counts in full
+    if isinstance(reply, AppendEntriesReply) and reply.writing_after is not None and not finds_match:
         # The reported free space already lacks the entries in the write. free_space.py would subtract them again.
         progress.answered_while_writing(reply.writing_after, beat, now_ms)
         return None

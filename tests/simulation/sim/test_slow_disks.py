@@ -114,3 +114,15 @@ def test_a_leader_whose_majority_needs_a_hung_disk_is_replaced() -> None:
         before = store.put_count
         store.sim.sleep(6)
         assert store.put_count > before
+
+
+@pytest.mark.parametrize(("sync_ms", "puts_min"), [(800, 100), (1100, 30)])
+def test_a_leader_commits_with_a_disk_so_slow_that_its_appends_time_out(sync_ms: int, puts_min: int) -> None:
+    """The disk's progress keeps the leader in its role, so the four members that could commit cannot take over."""
+    with busy_store(10, members=5) as store:
+        slow, _, *unreached = store.followers
+        store.sim.faults.slow_disk(slow, sync_ms)
+        for member in unreached:
+            store.sim.faults.cut(store.leader, member)
+        store.sim.sleep(10)
+        assert store.put_count >= puts_min

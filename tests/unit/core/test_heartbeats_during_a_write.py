@@ -98,6 +98,25 @@ class TestTheLeader:
             answer_while_writing(peer, member, synced=1)
         assert peer.state.commit_index == committed
 
+    @pytest.mark.parametrize("is_our_entry", [True, False])
+    def test_after_a_lost_append_a_heartbeat_tests_the_reported_index(self, is_our_entry: bool) -> None:
+        peer = steady_state_leader()
+        committed = peer.state.log.last
+        peer.propose()
+        peer.sync()
+        peer.fail(peer.newest(1))
+        for _ in range(2):  # a probe, which stays in flight, and a heartbeat
+            peer.beat()
+        answer_while_writing(peer, 1, synced=1)
+        peer.beat()
+        heartbeat = peer.newest_append(1)
+        assert (heartbeat.prev_entry, heartbeat.entries) == (peer.state.log.last, ())
+        if is_our_entry:
+            answer_while_writing(peer, 1)
+        else:
+            peer.rejected(1, committed)
+        assert peer.state.commit_index == committed.index + is_our_entry
+
     @pytest.mark.parametrize(("beats_per_sync", "role"), [(5, Role.LEADER), (99, Role.FOLLOWER)], ids=["slow", "hung"])
     def test_the_replies_keep_the_leader_only_while_writes_finish(self, beats_per_sync: int, role: Role) -> None:
         peer = steady_state_leader()
