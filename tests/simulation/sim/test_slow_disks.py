@@ -93,11 +93,12 @@ def test_an_append_that_waits_for_the_disk_is_not_taken_for_lost() -> None:
             assert not store.state.leading.lost_calls
 
 
-def test_slow_disks_keep_their_leader() -> None:
+@pytest.mark.parametrize("sync_ms", [800, 1100])
+def test_slow_disks_keep_their_leader(sync_ms: int) -> None:
     """An append may wait for two syncs, and then times out. So only heartbeats show that the followers write."""
     with busy_store(8) as store:
         term = store.state.current_term
-        store.slow_down(800)
+        store.slow_down(sync_ms)
         store.sim.sleep(8)
         assert (store.state.current_term, store.state.leading is not None) == (term, True)
 
