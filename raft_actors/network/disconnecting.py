@@ -34,6 +34,7 @@ WAIT_S: Final = 5.0
 
 IS_DISCONNECTING: Final = threading.Event()
 _HOOKS: Final[list[Callable[[], None]]] = []
+_LAST_HOOKS: Final[list[Callable[[], None]]] = []
 _USES: Final[list[int]] = []
 """The thread id of each open `IN_USE` block."""
 
@@ -54,13 +55,16 @@ IN_USE: Final = _InUse()
 """A block, or a decorator, whose end a shutdown of Ray waits for."""
 
 
-def before_disconnect(hook: Callable[[], None]) -> None:
-    """Runs `hook` at each shutdown of Ray and before a worker exits, once this process has used a cluster."""
-    _HOOKS.append(hook)
+def before_disconnect(hook: Callable[[], None], *, is_last: bool = False) -> None:
+    """Runs `hook` at each shutdown of Ray and before a worker exits, once this process has used a cluster.
+
+    `is_last`: it runs after the other hooks, whose order is that of their modules' imports.
+    """
+    (_LAST_HOOKS if is_last else _HOOKS).append(hook)
 
 
 def run_hooks() -> None:
-    for hook in _HOOKS:
+    for hook in (*_HOOKS, *_LAST_HOOKS):
         try:
             hook()
         except Exception:  # Ray must shut down all the same, or its processes would stay

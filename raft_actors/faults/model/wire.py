@@ -432,5 +432,5 @@ def _leave_all() -> None:
     wait([call for subscriber in _SUBSCRIBERS.copy().values() for call in subscriber.leave()], LAST_REPORT_S)
 
 
-before_disconnect(_leave_all)
+before_disconnect(_leave_all, is_last=True)  # the other hooks finish writes, whose messages must be counted
 os.register_at_fork(after_in_child=_SUBSCRIBERS.clear)  # the parent keeps their threads

@@ -11,6 +11,7 @@ import pytest
 import ray
 
 from raft_actors.errors import UnsupportedEnvironment
+from raft_actors.faults.model import wire
 from raft_actors.kv.durable_actors.process import kept_arguments
 from raft_actors.network import actors, disconnecting
 from tests.support.kv.waiters import until
@@ -85,3 +86,13 @@ def test_a_hook_that_fails_stops_neither_the_others_nor_the_shutdown(
     with disconnecting.around_disconnect():
         assert hooks[1].called
     assert "cannot be pickled" in caplog.text
+
+
+def test_the_counts_of_faults_leave_after_a_hook_that_is_added_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program may import `faults` before the client, whose hook finishes the last writes."""
+    process = mock.Mock(**{"leave.return_value": []})
+    monkeypatch.setitem(wire._SUBSCRIBERS, "a process", process)
+    monkeypatch.setattr(disconnecting, "_HOOKS", [*disconnecting._HOOKS])
+    disconnecting.before_disconnect(process.finish_writes)
+    disconnecting.run_hooks()
+    assert process.mock_calls == [mock.call.finish_writes(), mock.call.leave()]
