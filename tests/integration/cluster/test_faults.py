@@ -171,8 +171,17 @@ class TestLinks:
     def test_a_client_that_is_cut_off_from_the_leader_is_told_so(self, injector: Faults, c1: kv.Client) -> None:
         leader = injector.pick("leader", timeout_s=PATIENT_S)
         injector.partition([leader], ["c1"])
-        with pytest.raises(OperationError, match=f"follow member {leader}, but that leader does not answer this"):
-            c1.put("cut off", 1, timeout_s=1.5)
+        cut_s = time.monotonic()
+
+        def error_of_put() -> str:
+            with pytest.raises(OperationError) as raised:
+                c1.put("cut off", 1, timeout_s=1.5)
+            return str(raised.value)
+
+        # A leader whose last answer is recent counts as slow. On a busy machine, that lasts longer than one put.
+        while ", but is slow" in (error := error_of_put()):
+            assert time.monotonic() < cut_s + PATIENT_S
+        assert f"follow member {leader}, but that leader does not answer this" in error
         injector.heal()
         c1.put("cut off", 2, timeout_s=PATIENT_S)
 
