@@ -144,8 +144,8 @@ def _lacks_space(state: State, progress: Progress) -> bool:
 def broadcast(state: State, leading: Leading, now_ms: int, out: list[Effect]) -> None:
     """Start a new round with one message to every other member: heartbeat, commit index, read-index beat, or probe.
 
-    Heartbeats are sent even while appends are in flight (Raft §5.2: they "prevent election timeouts"). They follow an
-    entry that the member has reported, so they cannot be rejected because an append has not arrived yet.
+    Heartbeats are sent even while appends are in flight (Raft §5.2: they "prevent election timeouts"). Outside a probe,
+    they start from the member's known match, so they cannot be rejected because an append has not arrived yet.
     """
     assert now_ms >= leading.since_ms, "the clock went back"
     count_log_time(state, leading, now_ms)

@@ -83,6 +83,7 @@ def test_a_hook_that_fails_stops_neither_the_others_nor_the_shutdown(
 ) -> None:
     hooks = [mock.Mock(side_effect=TypeError("a recorded row cannot be pickled")), mock.Mock()]
     monkeypatch.setattr(disconnecting, "_HOOKS", hooks)
+    monkeypatch.setattr(disconnecting, "_LAST_HOOKS", [])
     with disconnecting.around_disconnect():
         assert hooks[1].called
     assert "cannot be pickled" in caplog.text

@@ -341,6 +341,7 @@ def test_the_dispatcher_ends_with_ray_and_returns_at_a_call_on_the_next_connecti
     monkeypatch.setattr(
         disconnecting, "_HOOKS", [x for x in disconnecting._HOOKS if x.__module__ == Dispatcher.__module__]
     )
+    monkeypatch.setattr(disconnecting, "_LAST_HOOKS", [])
     (actor := diary()).later("tea", delay_s=1)
     disconnecting.run_hooks()
     [dispatcher] = rig.alarms  # a store in memory needs no Ray
