@@ -56,7 +56,7 @@ class Goal:
 
 
 class Lookahead:
-    """An index of one key's calls, by version: the reads that returned a value, and the writes of known version."""
+    """Looks up the reads and writes of one key by version number. It omits a call whose version is unknown."""
 
     def __init__(self, calls: Sequence[Call], ranks: Sequence[int], bodies: Bodies) -> None:
         """`ranks` has each call's place among the writes with a known version, or -1."""
@@ -105,7 +105,7 @@ def _overwrites(write: Call) -> bool:
 
 
 def bodies_read(calls: Iterable[Call]) -> Bodies:
-    """Reconstructs the value that each read of one key returned. A value counts only if its fingerprint matches.
+    """Reconstructs the values that the reads of one key returned, and checks each against its recorded fingerprint.
 
     A read's `new_bytes` are its whole value, or what it has beyond a shorter value that was read. A value that only
     grows needs one buffer for all its reads.

@@ -71,8 +71,8 @@ CLOCK_EVERY: Final = 1024
 TURN_STEPS_PER_CALL: Final = 10
 """A pass's turn has this many steps for each call. Most keys are decided in the first turn, and so by one pass."""
 STATES_MAX: Final = 1_000_000
-"""The memory limit of one key's search, as a number of stored nodes and values. The first pass through the key's calls
-does not count. Without a limit, the operating system could kill the process before Python raises MemoryError."""
+"""The most nodes and values that the search stores for one key, beyond those of its first pass through the calls.
+Without a limit, the operating system could kill the process before Python raises MemoryError."""
 STATE_BYTES: Final = 400
 """The search needs about this many bytes for each node or value that it keeps."""
 MEMORY_BUDGET_MB: Final = STATES_MAX * STATE_BYTES // 1_000_000
@@ -625,7 +625,7 @@ class _Walk:
                 if not goal.is_binding:
                     invisible.setdefault((call.op, appends_as(call.value), call.if_version), []).append(group)
         # Within one list, every untracked call leads to the same search node, so trying one call is enough.
-        # Try the oldest call, because a later read is least likely to need that one.
+        # Try the oldest call, so that the newer calls remain to explain later reads.
         for groups in invisible.values():
             groups.reverse()
             if untracked := [group for group in groups if group not in self._tracked]:

@@ -134,8 +134,8 @@ def _read_numbers(data: bytes | memoryview) -> tuple[ClientId, int, int, int]:
 
 
 def join_batches(batches: Iterable[bytes]) -> bytes:
-    """Returns the payload of one log entry (core's `Command.data`). Each batch gets its length here, so that no
-    batch can dictate where the next begins."""
+    """Returns the payload of one log entry (core's `Command.data`). This function writes each batch's length prefix,
+    so a malformed batch cannot hide the next batch."""
     parts: list[bytes] = []
     for batch in batches:
         parts += (_PREFIX.pack(len(batch), checksum_of(batch)), batch)

@@ -49,13 +49,13 @@ DOES_NOT_REPEAT: Final = (
 )
 
 
-def format_counterexample(result: TrialResult, found_in: int, drawn_count: int, story: str, *, repeats: bool) -> str:
-    """`found_in` is the number of the run that failed first, and `drawn_count` the number of its faults."""
+def format_report(result: TrialResult, run_number: int, fault_count: int, story: str, *, repeats: bool) -> str:
+    """`run_number` is the number of the run that failed first, and `fault_count` the number of its faults."""
     faults = result.trial.faults
     if not repeats:
-        headline = f"run {found_in} failed, but not in the same way again"
+        headline = f"run {run_number} failed, but not in the same way again"
     elif faults:
-        headline = f"run {found_in} failed, and still does with {len(faults)} of its {drawn_count} faults"
+        headline = f"run {run_number} failed, and still does with {len(faults)} of its {fault_count} faults"
     else:
         headline = "the scenario fails without any fault"
     paragraphs = [headline, _what_failed(result)]

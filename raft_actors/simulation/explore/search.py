@@ -23,7 +23,7 @@ from raft_actors.simulation.explore.report import (
     NO_STORY,
     code_of,
     code_of_search,
-    format_counterexample,
+    format_report,
     message_of_flaw,
 )
 from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
@@ -189,7 +189,7 @@ def _counterexample(
     except KeyboardInterrupt as interruption:
         interruption.add_note(f"Run {number} had failed. To repeat it:\n{code_of(best)}")
         raise
-    message = format_counterexample(best, number, len(found.trial.faults), story, repeats=repeats)
+    message = format_report(best, number, len(found.trial.faults), story, repeats=repeats)
     faults = list(best.trial.faults)
     error = Counterexample(message, code=code_of(best), faults=faults, runs=number, run=_run_of(best), story=frame)
     error.__cause__ = best.error

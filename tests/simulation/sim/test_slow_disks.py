@@ -49,6 +49,13 @@ class BusyStore:
         for member in (self.leader, *self.followers):
             self.sim.faults.slow_disk(member, sync_ms)
 
+    def make_majority_need_a_slow_disk(self, sync_ms: int) -> None:
+        """The leader then reaches only two followers, and one of those has the slow disk."""
+        slow, _, *unreached = self.followers
+        self.sim.faults.slow_disk(slow, sync_ms)
+        for member in unreached:
+            self.sim.faults.cut(self.leader, member)
+
     @property
     def state(self) -> State:
         """The state of the first leader's core."""
@@ -106,10 +113,7 @@ def test_slow_disks_keep_their_leader(sync_ms: int) -> None:
 def test_a_leader_whose_majority_needs_a_hung_disk_is_replaced() -> None:
     """The leader of five reaches only two followers, and one of those has a hung disk. The other four can commit."""
     with busy_store(8, members=5) as store:
-        hung, _, *unreached = store.followers
-        store.sim.faults.slow_disk(hung, HUNG_MS)
-        for member in unreached:
-            store.sim.faults.cut(store.leader, member)
+        store.make_majority_need_a_slow_disk(HUNG_MS)
         store.sim.sleep(1.5)
         assert store.state.leading is None
         before = store.put_count
@@ -121,9 +125,6 @@ def test_a_leader_whose_majority_needs_a_hung_disk_is_replaced() -> None:
 def test_a_leader_commits_with_a_disk_so_slow_that_its_appends_time_out(sync_ms: int, puts_min: int) -> None:
     """The disk's progress keeps the leader in its role, so the four members that could commit cannot take over."""
     with busy_store(10, members=5) as store:
-        slow, _, *unreached = store.followers
-        store.sim.faults.slow_disk(slow, sync_ms)
-        for member in unreached:
-            store.sim.faults.cut(store.leader, member)
+        store.make_majority_need_a_slow_disk(sync_ms)
         store.sim.sleep(10)
         assert store.put_count >= puts_min

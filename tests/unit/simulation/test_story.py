@@ -34,7 +34,7 @@ def failure_of(scenario: Callable[[Sim], object]) -> Counterexample:
     return caught.value
 
 
-def story_lines(scenario: Callable[[Sim], object], *faults: tuple[Any, ...], **options: Any) -> list[str]:
+def reported_lines(scenario: Callable[[Sim], object], *faults: tuple[Any, ...], **options: Any) -> list[str]:
     """Returns the lines without their times and places. Also checks that noting them has not changed the run."""
     trial = Trial(scenario=scenario, seed=0, options={"members": 1, **options}, faults=faults)
     result, steps = story.run_and_log_calls(trial, None)
@@ -92,10 +92,10 @@ def test_a_pause_or_a_kill_in_the_middle_of_a_call_and_faults_that_were_skipped(
 
     healed = "** heal() ends the faults"
     skipped = [(0.1, 3, "kill", "nobody"), (0.5, 3, "kill", "ann"), (1.5, 1, "pause", "leader")]
-    assert story_lines(scenario, (1e-4, 0.02, "pause", "ann"), *skipped) == [
+    assert reported_lines(scenario, (1e-4, 0.02, "pause", "ann"), *skipped) == [
         *("ann get('a') begins", "ann ** is paused for 0.02 s", "ann ** continues", "ann get('a') -> None", healed)
     ]
-    assert story_lines(scenario, (1e-4, 3, "kill", "ann")) == [
+    assert reported_lines(scenario, (1e-4, 3, "kill", "ann")) == [
         *("ann get('a') begins, and never returns", "ann ** is killed", "ann ** starts again"),
         *("ann get('a') -> None", healed),
     ]
@@ -117,7 +117,7 @@ def test_a_call_that_fails_has_its_error_and_its_line(name: str, call: Any) -> N
             call(sim, store)
 
     cut = (0, 2, "drop", {"reply": 1, "dst": "ann"})
-    fault, begins, ends = story_lines(scenario, cut)
+    fault, begins, ends = reported_lines(scenario, cut)
     assert (fault, begins) == ("** the replies to client 'ann' are lost", f"ann {name}('a', 1, timeout_s=1) begins")
     assert ends.startswith(f"ann {name}('a', 1, timeout_s=1) raises ")
     steps = story.run_and_log_calls(Trial(scenario=scenario, seed=0, options={"members": 1}, faults=[cut]), None)[1]
@@ -161,7 +161,7 @@ async def async_calls(store: Any) -> None:
     ids=["blocking", "coroutine", "blocking task", "async task"],
 )
 def test_handles_are_named_by_the_calls_that_made_them_and_inner_calls_are_left_out(scenario: Any) -> None:
-    whole = story_lines(scenario)
+    whole = reported_lines(scenario)
     assert "coroutine" not in str(whole)
     *lines, end = without_results(whole)
     assert [line.removeprefix("enter ") for line in lines] == [
@@ -190,11 +190,11 @@ def test_handles_from_arguments_callbacks_elections_and_groups() -> None:
         store = sim.connect()
         sim.gather(sim.task(work, store.queue("q"), store.counter("n"), store.election("e"), label="ann"))
 
-    assert without_results(story_lines(scenario)) == [
+    assert without_results(reported_lines(scenario)) == [
         *("Counter('n').add()", "Queue('q').put(1)", "len(Queue('q'))", "contains('a')"),
         *("Transaction().delete('a')", "transact(<lambda>)", "Election().run(lead)"),
     ]
-    assert story_lines(lambda sim: sim.connect("ann").submit(b"x"), state_machine=CorrectBank) == [
+    assert reported_lines(lambda sim: sim.connect("ann").submit(b"x"), state_machine=CorrectBank) == [
         "ann submit(b'x') -> b'1'"
     ]
 
@@ -209,7 +209,7 @@ def test_noting_a_claim_neither_reads_it_nor_keeps_it_alive() -> None:
         seen.append((reference() is None, queue.claim().tries))
 
     seen: list[tuple[bool, int]] = []
-    story_lines(scenario)
+    reported_lines(scenario)
     assert seen == [(True, 1)] * 2
 
 
@@ -222,7 +222,7 @@ def test_a_long_run_keeps_the_lines_around_the_fault_and_the_end_but_no_polls() 
         for _ in range(50):
             store.get("done")
 
-    lines = story_lines(scenario, (0.3, 0.001, "reorder", 0.3))
+    lines = reported_lines(scenario, (0.3, 0.001, "reorder", 0.3))
     assert story.LINES_MAX - 1 <= len(lines) <= story.LINES_MAX
     fault = next(at for at, line in enumerate(lines) if line.startswith("**"))
     assert all("key-" in line for line in lines[fault - 5 : fault] + lines[fault + 4 : fault + 9])
