@@ -1,13 +1,13 @@
 """Encodes and decodes the requests for leases, locks, semaphores and barriers.
 
 As in etcd, a *lease* lasts while its holder renews it. Each lock, semaphore or barrier has a *wait queue*. A caller
-that holds or waits (a *contender*) is a lease in that queue. A *fenced* command runs only while a given lease holds its
-lock or queue item. The client calls the encoders; kv/server/machine.py calls the decoders, which validate everything.
+that holds or waits (a *contender*) is a lease in that queue. A *fenced* command runs only while given leases hold their
+locks or items. The client calls the encoders; kv/server/machine.py calls the decoders, which validate everything.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple
@@ -40,6 +40,10 @@ _GRANT: Final = Struct("<BQ")
 """Op, time to live in ms; then the holder's description."""
 _LEASE: Final = Struct("<BQ")
 """Op, lease; for `FENCED`, the wrapped command follows."""
+_FENCED_MANY: Final = Struct("<BH")
+"""Op, number of leases; then the leases, 8 bytes each, and the wrapped command."""
+_SPARE_FENCES: Final = 128
+"""How many fences fit in the space that a log entry has beyond the largest command (`BATCH_FRAMING_BYTES`)."""
 _ENTER: Final = bytes((Opcode.ENTER,))
 _RENEW: Final = bytes((Opcode.RENEW,))
 
@@ -91,6 +95,15 @@ def encode_fenced(lease_id: int, command: bytes) -> bytes:
     return _LEASE.pack(Opcode.FENCED, lease_id) + command
 
 
+def encode_fenced_many(lease_ids: Sequence[int], command: bytes, *, limits: Limits) -> bytes:
+    """Like `encode_fenced`, for several leases. Raises `InvalidArgument`, `SizeLimitExceeded`."""
+    require_count(len(lease_ids))
+    head = _FENCED_MANY.pack(Opcode.FENCED_MANY, len(lease_ids)) + Struct(f"<{len(lease_ids)}Q").pack(*lease_ids)
+    if len(lease_ids) > _SPARE_FENCES:
+        limits.check_batch(len(head) + len(command))
+    return head + command
+
+
 def encode_for_lease(op: Opcode, lease_id: int) -> bytes:
     """Encodes a request whose only argument is a lease: to end it, ask its position, or act on its claimed item."""
     return _LEASE.pack(op, lease_id)
@@ -130,6 +143,17 @@ def decode_fenced(command: bytes) -> tuple[int, bytes]:
     if command[_LEASE.size : _LEASE.size + 1] == bytes((Opcode.FENCED,)):
         raise COMMAND_MALFORMED.of()
     return int(lease_id), command[_LEASE.size :]
+
+
+def decode_fenced_many(command: bytes) -> tuple[tuple[int, ...], bytes]:
+    """Returns the fences' leases and the wrapped command."""
+    _, count = head_of(_FENCED_MANY, command)
+    require_count(count)
+    head = Struct(f"<{_FENCED_MANY.size}x{count}Q")
+    lease_ids, wrapped = head_of(head, command), command[head.size :]
+    if not lease_ids or not wrapped or wrapped[0] in (Opcode.FENCED, Opcode.FENCED_MANY):
+        raise COMMAND_MALFORMED.of()
+    return lease_ids, wrapped
 
 
 def decode_for_lease(request: bytes) -> int:

@@ -202,4 +202,6 @@ class RandomCommands:
         fence = rng.choice((self._contender(NameKind.SEMAPHORE), self._claim_id()))
         if (draw := rng.random()) > 0.8:
             return bytes((commands.Opcode.OVERDRAW,)) + command
+        if draw < 0.15:
+            return leases.encode_fenced_many((fence, self._contender(NameKind.SEMAPHORE)), command, limits=LIMITS)
         return leases.encode_fenced(fence, command) if draw < 0.3 else command

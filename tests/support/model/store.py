@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import CLAIM_LOST, LEASE_ENDED, NOT_HELD, OperationRejected, Rejection
+from raft_actors.kv.errors import CLAIM_LOST, LEASE_ENDED, NOT_HELD, ONE_NOT_HELD, OperationRejected, Rejection
 from raft_actors.kv.protocol import commands, leases, names, queues, results, transactions
 from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.leases import ContenderRole
@@ -55,6 +55,7 @@ CASES: Final = (
     *("transaction in conflict", "transaction with a queue", "key expired"),
     *(f"rejected: {rejection}" for rejection in ("Full", "ClaimLost", "LeaseEnded", "NotHeld", "GrantsPaused")),
     *(f"rejected: {rejection}" for rejection in ("RateExceeded", "BurstExceeded", "SettingsDiffer", "SettingMissing")),
+    "rejected: OneNotHeld",
 )
 """The cases that random commands must reach. Without them, agreement with the model would show little."""
 
@@ -107,6 +108,8 @@ class Model:
         opcode = Opcode(command[0])
         if opcode is Opcode.FENCED:
             opcode = Opcode(leases.decode_fenced(command)[1][0])
+        elif opcode is Opcode.FENCED_MANY:
+            opcode = Opcode(leases.decode_fenced_many(command)[1][0])
         if opcode not in _DECODERS:
             return
         actual: Any
@@ -161,6 +164,10 @@ class Model:
             case Opcode.FENCED:
                 lease_id, wrapped = leases.decode_fenced(command)
                 reject_if({NOT_HELD: not self.holds(lease_id)})
+                return self._apply(wrapped)
+            case Opcode.FENCED_MANY:
+                lease_ids, wrapped = leases.decode_fenced_many(command)
+                reject_if({ONE_NOT_HELD: not all(map(self.holds, lease_ids))})
                 return self._apply(wrapped)
             case Opcode.ENTER:
                 entry = leases.decode_enter(command)

@@ -147,6 +147,9 @@ class Traffic:
                 return leases.encode_contenders_query(pick(("", name)))
             case Opcode.FENCED:
                 return leases.encode_fenced(lease_id, self._well_formed(pick(OPCODES)))
+            case Opcode.FENCED_MANY:
+                lease_ids = (lease_id, pick((lease_id, self._lease_id())))
+                return leases.encode_fenced_many(lease_ids, self._well_formed(pick(OPCODES)), limits=limits)
             case Opcode.ENQUEUE:
                 items = [self._item() for _ in range(pick((0, 1, 1, 3)))]
                 enqueue = queues.Enqueue(name.encode(), self._declared(), items, wait.waiter, self._rng.random() < 0.1)
