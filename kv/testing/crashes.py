@@ -26,6 +26,7 @@ def crash(holder: LeaseToken | Client | AsyncClient) -> None:
     if isinstance(given, Client | AsyncClient):
         given._calls.close()  # first, so that no release is sent
         given._leases.end_all()
+        given._calls.submitted.take_failure()  # a dead process neither waits for its writes nor reports them
     elif isinstance(given, BaseLease):
         given._held.cut_off()
     else:

@@ -23,7 +23,7 @@ from raft_actors.kv.calls import LoopWaiter, ThreadWaiter, run
 pytestmark = pytest.mark.quick
 
 NO_STORE: Any = None
-CALLS = waiting.Calls(NO_STORE, NO_STORE, Mock(), 1)
+CALLS = waiting.Calls(Mock(), NO_STORE, Mock(), 1)
 THREAD, LOOP = ThreadWaiter(CALLS), LoopWaiter(CALLS)
 
 
@@ -122,7 +122,7 @@ class TestCtrlC:
 
         done, passed, only = Future[None](), list[int](), 0
         done.set_result(None)
-        calls = waiting.Calls(NO_STORE, NO_STORE, Mock(), 1)
+        calls = waiting.Calls(Mock(), NO_STORE, Mock(), 1)
         monkeypatch.setattr(calls, "require_thread", lambda: None)
         before, kept = sys.gettrace(), list[BaseException]()
         while only == 0 or kept:

@@ -149,10 +149,11 @@ class TestHeldBack:
         store.append("a", "!")
         assert store.get("a") == "early!"
 
-    def test_closing_the_client_ends_it_unsent(self, sim: Simulation[kv.Client], store: kv.Client) -> None:
+    def test_a_close_by_ctrl_c_ends_it_unsent(self, sim: Simulation[kv.Client], store: kv.Client) -> None:
         late = store.submit_put("a", "late")
         sim.sleep(0.03)
-        store.close()
+        with pytest.raises(KeyboardInterrupt), store:
+            raise KeyboardInterrupt
         error = late.exception()
         assert isinstance(error, kv.OperationError)
         assert (type(error).__name__, error.outcome) == ("ClientClosed", "not_done")
