@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -83,11 +84,11 @@ class Election(_Election[Lock]):
             LeaseEnded: Leadership was lost while the function ran.
             UseAio: `function` is a coroutine function.
         """
-        try:
-            term = self._lock.acquire()
-        except Cancelled:
-            return None
-        with term:
+        with ExitStack() as block:  # unlike `acquire`, a block does not wait for a former leader that still runs
+            try:
+                term = block.enter_context(self._lock)
+            except Cancelled:
+                return None
             if discard_coroutine(result := function(term)):  # it would run after this process has stepped down
                 raise UseAio(
                     "Election.run takes a plain function but was given a coroutine function, which has not run: use "
@@ -111,11 +112,11 @@ class AsyncElection(_Election[AsyncLock]):
     @checked()
     async def run(self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
         """Like `Election.run`, for a coroutine function."""
-        try:
-            term = await self._lock.acquire()
-        except Cancelled:
-            return None
-        async with term:
+        async with AsyncExitStack() as block:
+            try:
+                term = await block.enter_async_context(self._lock)
+            except Cancelled:
+                return None
             return await function(term)
 
     async def observe(self) -> AsyncIterator[Leader | None]:

@@ -52,5 +52,6 @@ def test_the_copy_of_a_held_lock_is_not_held(store: kv.Client) -> None:
     lock = store.lock("x", timeout_s=math.inf)
     with lock:
         there = pickle.loads(pickle.dumps(lock))
-        assert not there._entered._entries
+        with pytest.raises(kv.InvalidArgument, match="no open `with` block"):
+            there.__exit__(None, None, None)
         assert len(store.contenders("x")) == 1
