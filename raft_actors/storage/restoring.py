@@ -38,6 +38,7 @@ from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Mem
 from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected, StorageError
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX, successor_cluster_id
+from raft_actors.storage.directory import exchange_archive_path
 from raft_actors.storage.files import Files, closed_after
 from raft_actors.storage.inspection import STAGING_SUFFIX
 from raft_actors.storage.interface import Recovered, SnapshotSink
@@ -55,6 +56,8 @@ class RestoreTarget:
     segment_bytes_max: int
     allow_unsafe_data_dir: bool
     suffix: str = STAGING_SUFFIX
+    archive: str | None = None
+    """The path of the restored group's archive."""
 
     @property
     def beside(self) -> str:
@@ -126,6 +129,8 @@ class RestoreWriter:
         self.genesis: Final = genesis_of(origin, slots, target.group, target.member_id, directory_id, annotations)
         self._meta: SnapshotMeta | None = None
         self._storage.write_genesis(self.genesis)
+        if target.archive is not None:  # the next start must name it, even if no member has run on this directory
+            exchange_archive_path(target.beside, target.archive, files=files)
         if snapshot is not None:
             self._meta = replace(snapshot, configuration_id=GENESIS_ID, configuration=self.genesis.configuration)
             self._sink = self._storage.begin_snapshot(self._meta)

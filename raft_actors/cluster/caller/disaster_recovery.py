@@ -61,6 +61,8 @@ class Holding:
     snapshot_index: int | None = None
     commit_index: int | None = None
     """The member's commit index, if the member is running."""
+    archive: str | None = None
+    """The path of the archive that the member has had, unless another cluster has taken it over."""
     problem: str | None = None
     """Why the data could not be read, or why the member stopped."""
 
@@ -253,12 +255,13 @@ def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
                 last_term=row["last_term"],
                 snapshot_index=row["snapshot_index"],
                 commit_index=row["commit_index"],
+                archive=each.archive,
             )
         )
     contents = contents_of(idle, group, Deadline(USE_DEFAULT, INSPECT_TIMEOUT_S))
     for (node, each), holds in zip(idle, contents, strict=True):
         if isinstance(holds, str):
-            holdings.append(Holding(member=each.member_id, node=node.address, problem=holds))
+            holdings.append(Holding(member=each.member_id, node=node.address, archive=each.archive, problem=holds))
             continue
         holdings.append(
             Holding(
@@ -268,6 +271,7 @@ def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
                 last_index=holds.last.index,
                 last_term=holds.last.term,
                 snapshot_index=holds.snapshot_index,
+                archive=each.archive,
                 problem=None if holds.stopped is None else f"it stopped before: {holds.stopped}",
             )
         )

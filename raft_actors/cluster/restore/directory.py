@@ -44,6 +44,7 @@ class RestoredDirectory:
             segment_bytes_max=options.config.segment_bytes,
             allow_unsafe_data_dir=options.allow_unsafe_data_dir,
             suffix=suffix,
+            archive=None if options.archive is None else options.archive.uri(options.group),
         )
         self._old: FileStorage | None = None
         """The member's old directory, if that is the source. It stays locked until it is quarantined."""

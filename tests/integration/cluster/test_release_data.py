@@ -15,13 +15,26 @@ from tests.support.releases.workload import check
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
 
 
-@pytest.mark.parametrize("release", RELEASES[-2:])
+def check_everything(store: kv.Client, release: str) -> None:
+    guests.check(store)
+    if release != "1.0.0":
+        guests.check_learner(store)
+    if Version(release) >= Version("2.2.0"):
+        guests.check_diary(store)
+    check(store, "snapshot/")
+    check(store, "log/")
+
+
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
     data = ReleaseData.unpack(release, tmp_path)
-    with shutting_down(NAME), kv.start(NAME, data_dir=str(data.data_dir), storage_path=data.storage_path) as store:
+    moved = kv.ArchiveConfig(detach=True)  # the release wrote the archive at another path
+    with (
+        shutting_down(NAME),
+        kv.start(NAME, data_dir=str(data.data_dir), storage_path=data.storage_path, archive=moved) as store,
+    ):
         assert store.began == "resumed"
-        check(store, "snapshot/")
-        check(store, "log/")
+        check_everything(store, release)
         store.flush()
 
 
@@ -30,13 +43,7 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
     data = ReleaseData.unpack(release, tmp_path)
     with shutting_down(NAME), kv.start(NAME, members=1, data_dir=data_dir, storage_path=data.storage_path) as store:
         assert (store.began, store.get("log/leased")) == ("restored", None)
-        guests.check(store)
-        if release != "1.0.0":
-            guests.check_learner(store)
-        if Version(release) >= Version("2.2.0"):
-            guests.check_diary(store)
-        check(store, "snapshot/")
-        check(store, "log/")
+        check_everything(store, release)
 
 
 @pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])

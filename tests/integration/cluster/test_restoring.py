@@ -118,9 +118,9 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     folder.unlink()
     away.rename(folder)
     kv.shutdown(group_name)
-    assert "gets no more writes" not in caplog.text
-    assert kv.start(group_name, **options | {"storage_path": None}).began == "resumed"
-    assert f"its archive at {folder / group_name} gets no more writes" in caplog.text
+    detached = kv.start(group_name, **options | {"storage_path": None}, archive=kv.ArchiveConfig(detach=True))
+    assert detached.began == "resumed"
+    assert kv.status(group_name).members[0].dropped_archive == str(folder / group_name)
     kv.shutdown(group_name)
 
     plan = kv.admin.plan_recovery(group_name, 0, data_dir=data_dir)

@@ -1,0 +1,66 @@
+"""A start of a stopped group must name the archive that the group has had. Without Ray."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import pytest
+
+from raft_actors.cluster.attachment import require_same_archive
+from raft_actors.config import ArchiveOptions
+from raft_actors.core.types import EntryId
+from raft_actors.errors import ConfigError
+from raft_actors.storage import directory
+from raft_actors.storage.wal import FileStorage
+from tests.unit.cluster.options import options_of
+
+pytestmark = pytest.mark.quick
+
+A, B = "s3://bucket/a/g", "s3://bucket/b/g"
+OLD, NEW = EntryId(1, 90), EntryId(2, 50)
+
+
+def demanded_path(directories, storage_path=None, **others):
+    archive = storage_path and ArchiveOptions(storage_path=storage_path)
+    options = replace(options_of(3), archive=archive, open_storage=FileStorage.open, **others)
+    try:
+        return require_same_archive(options, directories)
+    except ConfigError as error:
+        return error.details["storage_path"]
+
+
+@pytest.mark.parametrize("storage_path", [None, "s3://bucket/b"])
+def test_leaving_the_archive_needs_detach(storage_path):
+    assert demanded_path([(NEW, A)] * 3, storage_path) == "s3://bucket/a"
+    assert demanded_path([(NEW, A)] * 3, storage_path, detach=True) is None
+
+
+def test_keeping_the_archive_or_getting_a_first_one_needs_nothing():
+    assert demanded_path([(NEW, A)] * 3, "s3://bucket/a") is None
+    assert demanded_path([(NEW, None)] * 3, "s3://bucket/a") is None
+    assert demanded_path([]) is None
+
+
+def test_a_folder_may_be_spelled_with_or_without_the_home():
+    assert demanded_path([(NEW, "~/archives/g")], os.path.expanduser("~/archives")) is None
+
+
+def test_the_newest_log_outweighs_the_directories_of_removed_members():
+    assert demanded_path([(OLD, None), (NEW, A), (OLD, None)]) == "s3://bucket/a"
+    assert demanded_path([(OLD, A), (NEW, None), (OLD, A)]) is None
+    assert demanded_path([(OLD, A), (NEW, B), (OLD, A)], "s3://bucket/a") == "s3://bucket/b"
+
+
+def test_in_doubt_the_archive_counts():
+    assert demanded_path([(NEW, None), (NEW, A), (NEW, None)]) == "s3://bucket/a"
+    assert demanded_path([(None, A)]) == "s3://bucket/a"
+
+
+def test_a_directory_does_not_own_an_archive_that_another_cluster_has_taken(tmp_path):
+    path = str(tmp_path)
+    assert directory.owned_archive(path) is None
+    directory.exchange_archive_path(path, A)
+    assert directory.owned_archive(path) == A
+    directory.write_superseded(path, (A, "00000001-abc"), "taken")
+    assert directory.owned_archive(path) is None
