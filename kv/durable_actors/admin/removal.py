@@ -66,7 +66,7 @@ class StateRemoval:
         if_absent = [version_of(keys.head) == 0, version_of(keys.manifest) == 0]
         # The actor may have added keys between the first scan and step 2, so even a small state is scanned again.
         for batch in self._removals(name for name in self._received if name not in self.first_commit):
-            removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING})
+            removal = self._store.commit(compare=if_absent, then=batch | {keys.guard: MISSING}, fence=None)
             if not removal.held:
                 break  # a start or a copy has made a new state here, and removes the old state's keys itself
             self._log_lost(removal.versions)
@@ -100,7 +100,7 @@ def delete_actor_state(store: Client, key: str) -> bool:
         if timing_of(store, key).wait_s:  # whether an actor of this state may hold a lease
             removed = _commit_after_lease(store, key, removal.first_commit)
         else:
-            removed = store.commit(then=removal.first_commit).versions
+            removed = store.commit(then=removal.first_commit, fence=None).versions
         removal.finish(removed)
     return bool(removed[ActorKeys(key).manifest])
 

@@ -144,7 +144,7 @@ class OutsideWriter:
     def transaction(self) -> Iterator[Transaction]:
         """Like `commit`, for changes that depend on reads."""
         self._timing.sleep_until(self._lease_end_s)
-        with self._store.transaction() as transaction:
+        with self._store.transaction(fence=None) as transaction:
             add_conditions(transaction, self.required_versions)
             yield transaction
         self.required_versions |= {

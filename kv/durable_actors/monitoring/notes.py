@@ -105,4 +105,4 @@ def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str
     notes = ActorNotes(unsaved, _latest(stored.warnings | warnings))
     if notes != stored:
         conditions = [version_of(keys.manifest) == manifest.version, version_of(keys.head) > 0]
-        unreserved(store).commit(compare=conditions, then={keys.notes: notes.encode(head.actor)})
+        unreserved(store).commit(compare=conditions, then={keys.notes: notes.encode(head.actor)}, fence=None)

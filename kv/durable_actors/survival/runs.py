@@ -161,7 +161,7 @@ class ScenarioRunner:
         """Deletes all keys and queues, which is quick. If the last run has left anything else, such as a held lock,
         starts a new store."""
         for initial in {key[0] for key, _ in self._store.scan_iter("")}:  # `delete_prefix` rejects an empty prefix
-            self._store.delete_prefix(initial)
+            self._store.delete_prefix(initial, fence=None)
         for named in self._store.names():
             if named.kind == "queue":
                 self._store.queue(named.name).delete()

@@ -137,7 +137,7 @@ class HostReporter:
         # replaced host could overwrite the status of its successor, which has the same key.
         if HostStatus.decode(stored.get(key)) != status:
             is_own_plan = value_of(PLANS + self._name) == self._plan.encode()
-            unreserved(store).commit(compare=is_own_plan, then={key: status.encode()})
+            unreserved(store).commit(compare=is_own_plan, then={key: status.encode()}, fence=None)
 
     def _present_status(self, dispatcher: Dispatcher) -> HostStatus:
         """Returns the value for the status key. It counts the entities in memory (`live`), the messages that have been
