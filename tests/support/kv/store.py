@@ -8,6 +8,7 @@ from typing import Any
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import (
+    VALUE_KINDS,
     ConditionKind,
     Opcode,
     encode_append,
@@ -40,7 +41,6 @@ GENEROUS = Limits(key_bytes_max=2**20, value_bytes_max=2**22, batch_bytes_max=2*
 
 
 GONE = object()
-VALUE_KINDS = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
 
 
 class Store:

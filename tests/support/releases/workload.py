@@ -14,6 +14,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from raft_actors import kv
+from raft_actors.kv.protocol.commands import ConditionKind
+from raft_actors.kv.protocol.conditions import Condition
 
 YEAR_S = 365 * 86_400
 VALUES = {
@@ -74,7 +76,9 @@ class Workload:
         store.put_many({f"{prefix}expiring": 1}, ttl_s=YEAR_S)
         key = f"{prefix}swapped"
         seen, value = kv.version_of(key), kv.value_of(key)
-        holds = [seen != 0, seen < 2**62, seen <= 2**62, seen > 1, seen >= 1, value == 2, value != 3]
+        holds = [seen != 0, seen < 2**62, seen <= 2**62, seen > 1, seen >= 1, value == 2, value == 2.0, value != 3]
+        # Only older clients send these two, which compare encodings.
+        holds += [Condition(ConditionKind.VALUE_IS, key, 2), Condition(ConditionKind.VALUE_IS_NOT, key, 2.0)]
         store.commit(compare=holds, then={f"{prefix}then": 1})
         store.commit(compare=[seen == 0], then={f"{prefix}then": 2}, otherwise={f"{prefix}otherwise": 1})
         store.counter(f"{prefix}counter").add(5)

@@ -451,7 +451,7 @@ class TestCommit:
             (lambda key, version: kv.version_of(key) > version - 1, True, False),
             (lambda key, version: kv.version_of(key) >= version, True, False),
             (lambda key, version: kv.value_of(key) == 1, True, False),
-            (lambda key, version: kv.value_of(key) == 1.0, False, False),
+            (lambda key, version: kv.value_of(key) == 1.0, True, False),
             (lambda key, version: kv.value_of(key) != 1, False, True),
             (lambda key, version: kv.value_of(key) != 2, True, True),
         ],

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from raft_actors.errors import OperationError
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import SizeLimitExceeded, TypeMismatch, VersionMismatch
-from raft_actors.kv.protocol.commands import ConditionKind, Scanned
+from raft_actors.kv.protocol.commands import VALUE_KINDS, ConditionKind, Scanned
 from raft_actors.kv.protocol.encoded import ValueKind, Versioned
 from raft_actors.kv.server.machine import KVMachine
-from tests.support.kv.store import GONE, VALUE_KINDS, Store, to_encoded
+from tests.support.kv.store import GONE, Store, to_encoded
 
 pytestmark = pytest.mark.cpu_only
 
@@ -25,7 +25,7 @@ LIMITS = Limits(key_bytes_max=8, value_bytes_max=24, batch_bytes_max=128)
 NAMES = ["a", "ab", "b", "é", "\U0001f600"]
 KEYS = st.sampled_from(NAMES)
 VALUES = st.one_of(
-    st.sampled_from([None, 7, (1, 2), {"a": 1}, {1: 2}]),
+    st.sampled_from([None, 7, 7.0, (1, 2), {"a": 1}, {1: 2}]),
     st.text("xé", max_size=14),
     st.binary(max_size=27),
     st.lists(st.sampled_from([1, "y", (2,), [3]]), max_size=9),
@@ -51,7 +51,7 @@ CALLS = st.one_of(
         st.lists(
             st.one_of(
                 st.tuples(st.sampled_from(list(VERSION_KINDS)), KEYS, st.integers(0, 12)),
-                st.tuples(st.sampled_from(VALUE_KINDS), KEYS, VALUES),
+                st.tuples(st.sampled_from(list(VALUE_KINDS)), KEYS, VALUES),
             ),
             max_size=2,
         ),
@@ -128,7 +128,9 @@ class Model:
         if kind in VERSION_KINDS:
             return VERSION_KINDS[kind](0 if found is None else found.version, operand)
         is_equal = found is not None and to_encoded(found.value) == to_encoded(operand)
-        return is_equal is (kind is ConditionKind.VALUE_IS)
+        if kind in (ConditionKind.VALUE_EQUALS, ConditionKind.VALUE_DIFFERS):
+            is_equal = found is not None and found.value == operand
+        return is_equal is (kind in (ConditionKind.VALUE_IS, ConditionKind.VALUE_EQUALS))
 
 
 def check_size(value: Any) -> None:
