@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import Final
 
@@ -36,6 +37,8 @@ POLLERS: Final = 32
 POLL_S: Final = 2.0
 """The length of one turn."""
 WAITING: Final = 1_500
+FEW_PERMITS: Final = 400
+MANY_PERMITS: Final = 4_000
 KILLS: Final = 3
 PROCESSES: Final = 20
 WATCHERS: Final = 100
@@ -92,6 +95,7 @@ def run_coordination(store: kv.Client, say: Say) -> list[Figure]:
             _locks_of_many,
             _killed_holders,
             _waiting,
+            _many_permits,
             _watch_latency,
             _leases,
             measure_queues,
@@ -244,6 +248,43 @@ def _waiting(store: kv.Client) -> Iterator[Figure]:
 
     name = f"{WAITING:,} wait for a semaphore: from a release to the next one in"
     yield Figure(name=name, value=asyncio.run(main()), unit="s", at_most=1.0)
+
+
+def _many_permits(_: kv.Client) -> Iterator[Figure]:
+    """The tasks of one process hold all permits of one semaphore. A store in memory leaves out the network's cost."""
+
+    async def cpu_us_per_permit(store: kv.Client, count: int, uses_block: bool) -> float:
+        semaphore, all_hold = store.aio.semaphore(f"of {count}", permits=count, ttl_s=300), asyncio.Event()
+        arrivals = itertools.count(1)
+
+        async def wait_for_all() -> None:
+            if next(arrivals) == count:
+                all_hold.set()
+            await all_hold.wait()
+
+        async def hold() -> None:
+            if uses_block:
+                async with semaphore:
+                    await wait_for_all()
+            else:
+                await semaphore.acquire()
+                await wait_for_all()
+                await semaphore.release()
+
+        began_s = time.process_time()
+        await asyncio.gather(*(hold() for _ in range(count)))
+        return (time.process_time() - began_s) / count * 1e6
+
+    for way, uses_block in (("in blocks", True), ("from acquire", False)):
+        few, many = [], []
+        with kv.testing.memory_store() as store:
+            for _turn in range(TURNS):
+                # As many permits on both sides, so that both pay for their share of the garbage collections.
+                rounds = range(MANY_PERMITS // FEW_PERMITS)
+                few.append(mean(asyncio.run(cpu_us_per_permit(store, FEW_PERMITS, uses_block)) for _ in rounds))
+                many.append(asyncio.run(cpu_us_per_permit(store, MANY_PERMITS, uses_block)))
+        yield Figure(name=f"{MANY_PERMITS:,} permits {way}: CPU time of each", value=median(many), unit="µs")
+        yield Figure(name=f"the same {way} / with {FEW_PERMITS}", value=median_ratio(many, few), at_most=2.0)
 
 
 # -- news --------------------------------------------------------------------------------------------------------------
