@@ -30,12 +30,8 @@ WAITS: dict[str, Callable[[Any, float], Any]] = {
     "claim": lambda store, s: store.queue("x").claim(timeout_s=s),
     "claim_many": lambda store, s: store.queue("x").claim_many(2, timeout_s=s),
     "get": lambda store, s: store.queue("x").get(timeout=s),
-    "get without blocking": lambda store, s: store.queue("x").get(block=False),
-    "get_nowait": lambda store, s: store.queue("x").get_nowait(),
-    "get_nowait_batch": lambda store, s: store.queue("x").get_nowait_batch(2),
+    "get without blocking": lambda store, s: store.queue("x").get(block=False, timeout=0),
     "put": lambda store, s: store.queue("x").put(1, timeout=s),
-    "put_nowait": lambda store, s: store.queue("x").put_nowait(1),
-    "put_nowait_batch": lambda store, s: store.queue("x").put_nowait_batch([1]),
     "join": lambda store, s: store.queue("x").join(timeout_s=s),
     "join with settings": lambda store, s: store.queue("x", maxsize=1).join(timeout_s=s),
     "lock": lambda store, s: store.lock("x").acquire(timeout_s=s),
@@ -44,6 +40,15 @@ WAITS: dict[str, Callable[[Any, float], Any]] = {
     "barrier": lambda store, s: store.barrier("b", parties=2).wait(timeout_s=s),
     "wait_for": lambda store, s: store.wait_for("x", timeout_s=s),
 }
+NO_WAITS: dict[str, tuple[Callable[[Any], Any], Any, list[int]]] = {
+    "get(block=False)": (lambda queue: queue.get(block=False), 1, [2]),
+    "get_nowait": (lambda queue: queue.get_nowait(), 1, [2]),
+    "get_nowait_batch": (lambda queue: queue.get_nowait_batch(2), [1, 2], []),
+    "put(block=False)": (lambda queue: queue.put(3, block=False), True, [1, 2, 3]),
+    "put_nowait": (lambda queue: queue.put_nowait(3), None, [1, 2, 3]),
+    "put_nowait_batch": (lambda queue: queue.put_nowait_batch([3, 4]), None, [1, 2, 3, 4]),
+}
+"""Each call, with its result on a queue of the items 1 and 2, and the items afterwards."""
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -66,6 +71,28 @@ class TestInAnOutage:
                     waited_s[name, timeout_s] = sim.now_s - began_s
                     sim.faults.heal()
         assert waited_s == pytest.approx(dict.fromkeys(waited_s, answer_s), abs=AT_ONCE_S)
+
+    def test_a_call_that_does_not_wait_has_no_limit_if_its_client_has_none(self, is_async: bool) -> None:
+        with raft_actors.simulate(1, seed=1) as sim:
+            store = sim.connect("ann", timeout_s=None)
+            for name, (call, expected, items) in NO_WAITS.items():
+                store.queue(name).put_nowait_batch([1, 2])
+                sim.faults.play([(0, 20, "isolate", "ann")])  # longer than the claim that a `get` makes
+                sim.sleep(0.01)
+                result = sim.gather(call(store.aio.queue(name)))[0] if is_async else call(store.queue(name))
+                assert (result, list(store.queue(name).peek().values())) == (expected, items)
+
+    def test_a_call_that_does_not_wait_has_its_clients_timeout(self, is_async: bool) -> None:
+        with raft_actors.simulate(1, seed=1) as sim:
+            store = sim.connect("ann", timeout_s=2)
+            store.put("a", 1)
+            sim.faults.play([(0, 60, "isolate", "ann")])
+            sim.sleep(0.01)
+            for call, _, _ in NO_WAITS.values():
+                began_s = sim.now_s
+                with pytest.raises((kv.Timeout, kv.NoQuorum)):
+                    sim.gather(call((store.aio if is_async else store).queue("x")))
+                assert sim.now_s - began_s == pytest.approx(2, abs=AT_ONCE_S)
 
     def test_a_read_of_a_queue_has_no_limit_if_its_client_has_none(self, is_async: bool) -> None:
         with raft_actors.simulate(1, seed=1) as sim:
