@@ -112,7 +112,7 @@ class TestLoad:
         file = tmp_path / "large.csv"
         file.write_text("l/1,one\nl/2," + "x" * 2_000_000 + "\nl/3,three\n")
         stderr = shell.fails("load", str(file))
-        assert f"{file}:2: the encoded value has 2000000 bytes" in stderr
+        assert f"{file}:2: the encoded value has at least 2000000 bytes" in stderr
         assert [row["key"] for row in shell.rows("scan", "l/")] == ["l/1"]
 
 

@@ -14,7 +14,7 @@ from raft_actors.client.batcher import GATHERED_MAX, RETURN_SHARE
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import Operation, OperationKind
 from raft_actors.core.types import LogIndex, Term, WriteClass
-from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, Timeout
+from raft_actors.errors import LogFull, NoQuorum, OperationError, Overloaded, SizeLimitExceeded, Timeout
 from raft_actors.protocol.application_messages import LogFull as ServerLogFull
 from raft_actors.protocol.application_messages import Overloaded as ServerOverloaded
 from raft_actors.protocol.batches import SequenceTaken, Unreadable
@@ -712,6 +712,7 @@ class TestOutcomes:
         rig.batcher.answered(rig.held[0].number, ANSWER.encode(TooLarge(bytes_max=50)), rig.now_ms)
         rig.pump()
         assert (rig.result(number).outcome, rig.result(number).bytes_max) == ("not_done", 50)
+        assert type(rig.result(number)) is SizeLimitExceeded
 
     @pytest.mark.parametrize("answer", [Unreadable(), SequenceTaken()])
     def test_a_batch_that_the_group_does_not_take_is_definite_at_once(self, answer: Answer) -> None:

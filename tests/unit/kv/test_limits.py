@@ -96,7 +96,7 @@ class TestChecks:
     def test_sizes_up_to_the_limit_pass_and_the_error_names_size_and_limit(self) -> None:
         self.limits.check_value(8)
         self.limits.check_batch(100)
-        with pytest.raises(InvalidArgument, match="5 bytes of UTF-8, the store allows 4"):
+        with pytest.raises(InvalidArgument, match="5 bytes of UTF-8 or more, the store allows 4"):
             self.limits.check_key(b"abcde")
         with pytest.raises(SizeLimitExceeded, match="9 bytes, the store allows 8"):
             self.limits.check_value(9)
