@@ -69,10 +69,15 @@ class TestRows:
     def test_several_pages_print_as_one_document(self, output: str, pages: list[tuple[dict[str, Any], ...]]) -> None:
         rows = [row for page in pages for row in page]
         text = "".join(pages_text(pages, output, ("id", "role")))
-        assert text.split() == rows_text(rows, output, ("id", "role")).split()
+        assert "".join(text.split()) == "".join(rows_text(rows, output, ("id", "role")).split())
         assert text.endswith("\n")
         if output != "table":
             assert yaml.safe_load(text) == rows
+
+    def test_json_in_pages_has_one_row_on_each_line(self) -> None:
+        pages = [[{"a": {"b": [1, 2]}}, {"a": "\n\x9b"}], [{"a": None}]]
+        lines = ["[", '  {"a": {"b": [1, 2]}},', r'  {"a": "\n\u009b"},', '  {"a": null}', "]"]
+        assert "".join(pages_text(pages, "json", ("a",))).splitlines() == lines
 
     def test_a_long_value_is_cut_where_a_limit_is_given(self) -> None:
         assert cell("x" * 100, 10) == "xxxxxxx..."
