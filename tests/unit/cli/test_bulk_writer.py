@@ -115,6 +115,17 @@ class TestWriting:
         assert store.values == {"a": 1, "b": 7}
         assert store.queues == {"x": [[2, 3], [4]], "y": [[5, 6]]}
 
+    def test_the_work_for_a_queue_item_does_not_grow_with_its_batch(self) -> None:
+        additions: list[int] = []
+
+        class Size(int):
+            def __radd__(self, other: int) -> int:
+                additions.append(other)
+                return other + int(self)
+
+        assert load(FakeStore(), items(*map(QueueName, "x" * 100), size_bytes=Size(1))) == 100
+        assert 100 <= len(additions) <= 300
+
     def test_a_rejected_queue_item_stops_the_load(self) -> None:
         store = FakeStore(lambda name: QUEUE_FULL.of(count=1, count_max=1) if name == "x" else None)
         with pytest.raises(LoadStopped, match=r"^in:2: the queue has .*\(written: 1, unknown: 0, not written: 2\)"):
