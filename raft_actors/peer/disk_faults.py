@@ -71,13 +71,13 @@ class WriteWatch:
         self._ticks = None
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Suspends the watch while a start reads the log and the snapshot, which may rightly take minutes."""
-        self._ticks = None
+    def suspended(self) -> Iterator[None]:
+        """Encloses what may rightly take minutes: a start's reading of the log, or a write's wait for space."""
+        was_open, self._ticks = self._ticks is not None, None
         try:
             yield
         finally:
-            self._ticks = [0]
+            self._ticks = [0] if was_open else None
 
     def _run(self, note: Callable[[str], None]) -> None:
         was_stuck = False

@@ -55,7 +55,6 @@ from raft_actors.errors import (
 from raft_actors.storage.directory import PERSISTER, named_os_errors, read_identity, read_text, write_text
 from raft_actors.storage.files import DIRECTORY_MODE, Files, closed_after
 from raft_actors.storage.interface import DiskUsage, Recovered, SnapshotSink, SnapshotSource, Storage
-from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.protection import (
     check_location,
     check_ours,
@@ -253,9 +252,10 @@ class LabelledStorage:
             usage = self._storage.measure()
         return usage
 
-    def check_files(self) -> Loss | None:
-        """See `FileStorage.check_files`. Only a persister that extends the file storage has that check."""
-        return self._storage.check_files() if isinstance(self._storage, FileStorage) else None
+    @property
+    def file_storage(self) -> FileStorage | None:
+        """The persister, if it extends the file storage. Only then are its files checked (lost_files.py)."""
+        return self._storage if isinstance(self._storage, FileStorage) else None
 
     def write_genesis(self, genesis: Genesis) -> None:
         with self.errors.translated("write_genesis", StorageFailed, only=OSError):

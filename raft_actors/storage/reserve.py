@@ -25,7 +25,11 @@ MARGIN_DIVISOR: Final = 64
 """A refill leaves 1/64 of a reserve free: the file system needs some blocks for its own records."""
 STEP_BYTES: Final = 1024
 """The least space that a write frees from the reserve. It is small, because the other program takes any excess."""
-_NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
+
+
+def is_full(failure: Exception) -> bool:
+    """Whether a call has failed because the disk or the user's quota is full."""
+    return isinstance(failure, OSError) and failure.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def reserve_of(total_bytes: int) -> int:
@@ -60,7 +64,7 @@ class Reserve:
             except (AttributeError, OSError) as rejection:  # where Python or the file system lacks a call: no reserve
                 self._shrink(self.held_bytes)
                 # Any failure other than a lack of space returns True, because the disk may still take writes.
-                return not (isinstance(rejection, OSError) and rejection.errno in _NO_SPACE)
+                return not is_full(rejection)
             self.held_bytes = size_bytes
             return True
 
@@ -75,7 +79,7 @@ class Reserve:
                 return write()
             except OSError as rejection:
                 with self._lock:
-                    if rejection.errno not in _NO_SPACE or not self.held_bytes:
+                    if not is_full(rejection) or not self.held_bytes:
                         raise
                     self._shrink(max(0, self.held_bytes - max(size_bytes, STEP_BYTES)))
 

@@ -7,7 +7,6 @@ snapshot (storage/lost_files.py). The shutdown has it check at once, and waits f
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -23,9 +22,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
 from raft_actors.peer.disk_faults import DIRECTORY_EMPTY
-from raft_actors.storage.lost_files import DIRECTORY_GONE
-
-LOG: Final = logging.getLogger("raft_actors.cluster")
+from raft_actors.storage.lost_files import blocks_writes
 
 ASK_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.5
@@ -36,28 +33,31 @@ SNAPSHOT_S_MAX: Final = 86_400.0
 
 
 def renew_lost_files(
-    group: str, peers: Mapping[MemberId, Any], timeout_s: float | UseDefault, report: Callable[[str], None]
+    group: str,
+    peers: Mapping[MemberId, Any],
+    timeout_s: float | UseDefault,
+    report: Callable[[str], None],
+    if_all_empty: Callable[[], None],
 ) -> dict[MemberId, str]:
-    """Waits for the snapshot of each member that lacks a file. Returns a message for each that still lacks one."""
+    """Waits for the snapshot of each member that lacks a file. Returns a message for each that still lacks one.
+
+    `if_all_empty` is called if no member has any data.
+    """
     found = _check_files(peers)
     if {found.get(each) for each in peers} == {DIRECTORY_EMPTY}:
-        LOG.warning(
-            "store=%s none of its members has any data, so the next start creates an empty store, unless it restores "
-            "an archive: if their data directories were moved, put them back in place of the empty ones first",
-            group,
-        )
+        if_all_empty()
     found = {each: why for each, why in found.items() if why != DIRECTORY_EMPTY}  # nothing is left to save
     if not found:
         return {}
     # A snapshot would not help such a member.
-    without_directory = {each: why for each, why in found.items() if why.startswith(DIRECTORY_GONE)}
-    lacking = {each: peers[each] for each in found.keys() - without_directory}
+    blocked = {each: why for each, why in found.items() if blocks_writes(why)}
+    lacking = {each: peers[each] for each in found.keys() - blocked}
     calls = {each: begin(peer, "save_snapshot", SNAPSHOT_S_MAX) for each, peer in lacking.items()}
     begun = [call for call in calls.values() if call is not None]
     deadline, work = Deadline(timeout_s, STALL_S), MemberWork(group)
     while len(wait_for_all(begun, POLL_S)) < len(begun) and not deadline.has_passed and deadline.stalled_s < STALL_S:
         report(f"shutting down: {work.poll(deadline) or 'replacing a lost snapshot'}")
-    still_lacking = without_directory | _check_files(lacking, silent="it lacked a file, and no longer answers")
+    still_lacking = blocked | _check_files(lacking, silent="it lacked a file, and no longer answers")
     return {
         each: f"member {each} may be unable to start again, because {why}{_outcome(calls.get(each))}"
         for each, why in sorted(still_lacking.items())

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -26,7 +27,9 @@ class FileCheck:
     """The schedule of the check, and what follows from its result."""
 
     def __init__(self, storage: Storage, queues: Queues, transport: Transport) -> None:
-        self._storage, self._queues, self._transport = storage, queues, transport
+        found = storage.file_storage if isinstance(storage, LabelledStorage) else storage
+        self._storage = found if isinstance(found, FileStorage) else None
+        self._queues, self._transport = queues, transport
         self.due_s = 0.0
         """When the next check is due, on the monotonic clock."""
         self._next_done = threading.Event()
@@ -36,9 +39,20 @@ class FileCheck:
         """Checks the files, on the thread "disk". Raises the errors of `FileStorage.check_files`."""
         self.due_s = time.monotonic() + CHECK_S
         done, self._next_done = self._next_done, threading.Event()
-        loss = self._storage.check_files() if isinstance(self._storage, FileStorage | LabelledStorage) else None
+        loss = None if self._storage is None else self._storage.check_files()
         self._queues.inbox.put(partial(self._handle_result, loss))
         done.set()
+
+    def let_writes_wait(self, pause: Callable[[float], bool]) -> None:
+        """Lets a write wait until a full disk has space for lost data. No check runs meanwhile, so the write reports
+        the loss. `pause` sleeps for so many seconds, and returns False if the write should give up."""
+
+        def wait_for_space(loss: Loss) -> bool:
+            self._queues.inbox.put(partial(self._handle_result, loss))
+            return pause(CHECK_S)
+
+        if self._storage is not None:
+            self._storage.wait_for_space = wait_for_space
 
     def wait_for_new_check(self, timeout_s: float) -> None:
         """Has a check begin now, and waits until the engine's inbox has its result. For any other thread."""

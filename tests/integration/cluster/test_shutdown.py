@@ -94,7 +94,7 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     kv.shutdown(group_name)
     assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
-    Path(data_dir, group_name, "0").rename(Path(data_dir, "elsewhere"))
+    Path(data_dir, group_name, "0").rename(Path(data_dir, group_name, "0.aside"))  # the name of a quarantine
     eventually(lambda: errors_of(group_name))
     with pytest.raises(StorageError, match=r"directory was deleted, renamed or replaced.*save a backup"):
         kv.shutdown(group_name)
@@ -102,22 +102,6 @@ def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running
     with pytest.raises(PeerFailed, match="directory was deleted, renamed or replaced"):
         kv.shutdown(group_name, flush=False)
     assert kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/new").get("a") == 1
-
-
-@pytest.mark.slow_cluster
-def test_a_shutdown_warns_if_no_member_has_data_any_more(
-    group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).put("a", 1)
-    directory = Path(data_dir, group_name, "0")
-    moved = directory.rename(Path(data_dir, "elsewhere"))
-    peer_of(group_name).propose.remote(b"")  # this write ends the process
-    eventually(lambda: [member.state for member in kv.status(group_name).members] == ["uninitialised"])
-    kv.shutdown(group_name)
-    assert "none of its members has any data" in caplog.text
-    shutil.rmtree(directory)
-    moved.rename(directory)
-    assert kv.start(group_name, data_dir=data_dir, config=CONFIG).get("a") == 1
 
 
 def change_files(group_name: str, data_dir: str, how: str) -> None:
@@ -219,7 +203,7 @@ def test_a_crash_while_a_directory_is_made_again_gives_an_error_whose_advice_hel
     directory = Path(data_dir, group_name, "0")
     shutil.rmtree(directory)
     directory.with_suffix(".recreating").mkdir(0o700)
-    with pytest.raises(RaftActorsError, match=r"deleted while its member was running.*delete_data=True"):
+    with pytest.raises(RaftActorsError, match=r"moved or deleted while its member was running.*delete_data=True"):
         kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG)
     with suppress(PeerFailed):
         kv.shutdown(group_name, delete_data=True)

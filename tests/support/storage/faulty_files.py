@@ -291,8 +291,10 @@ class FaultyFiles:
         self._file(descriptor).allocated = size
 
     def truncate(self, descriptor: int, size: int) -> None:
-        assert not self._file(descriptor).cache, "only the reserve is truncated"
-        self._file(descriptor).allocated = size
+        inode = self._file(descriptor)
+        assert not self._status(inode).links, "only the reserve and a deleted segment are truncated"
+        inode.cache.clear()
+        inode.allocated = size
 
     def list_names(self, directory: int) -> list[str]:
         self._read_call()

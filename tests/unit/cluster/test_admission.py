@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from raft_actors.cluster.keeper import admission
-from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ConfigError
@@ -81,3 +83,28 @@ class TestANewGroup:
         rejection = admission.unfit_nodes("g", nodes, {"a": "it is tmpfs", "c": "it is tmpfs"})
         assert str(rejection) == "store 'g' was not started: on a, c, it is tmpfs"
         assert rejection.waiting_for == {0: "it is tmpfs", 2: "it is tmpfs"}
+
+
+@pytest.mark.parametrize(
+    ("directories", "voters", "is_rejected"),
+    [("0x", 3, True), ("0x 1x 2", 3, True), ("0x 1", 3, False), ("0x 0", 1, False), ("0 1x 2x", 1, False)],
+)
+def test_outdated_copies_reject_a_start_unless_they_leave_a_majority(
+    directories: str, voters: int, is_rejected: bool
+) -> None:
+    """An "x" marks a copy. The last case is a recovery from member 0."""
+    found = [
+        FoundDirectory(
+            member_id=MemberId(int(each[0])),
+            directory_id=directory_id(int(each[0])),
+            empty=False,
+            path=each,
+            outdated=f"{each} is outdated" if "x" in each else None,
+        )
+        for each in directories.split()
+    ]
+    contents = [each.outdated or holds(voters) for each in found]
+    rejection = admission.outdated_copies("g", [(node("a").node, each) for each in found], contents)
+    assert (rejection and str(rejection)) == (
+        "store 'g' was not started: on a, 0x is outdated" if is_rejected else None
+    )

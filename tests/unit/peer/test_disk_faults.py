@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.errors import DirectoryLocked, LogDamaged, OperationError, StorageError
+from raft_actors.errors import DirectoryLocked, LogDamaged, OperationError, PeerFailed, StorageError
 from raft_actors.peer import disk_faults
 from raft_actors.peer import peer as peer_module
 from raft_actors.peer.daemons import file_check
@@ -51,12 +51,18 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class BadFiles(Files):
-    """Real files without syncs. The test can make syncs hang, and snapshots fail or rot as they are written."""
+    """Real files without syncs. The test can make syncs hang, the disk full, and snapshots fail or rot."""
 
     def __init__(self) -> None:
         self.answers = threading.Event()
         self.answers.set()
         self.snapshot_fault: int | str | None = None
+        self.is_full = False
+
+    def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> int:
+        if self.is_full:
+            raise OSError(errno.ENOSPC, "planted")
+        return super().write(descriptor, data, offset)
 
     def sync(self, descriptor: int) -> None:
         assert self.answers.wait(LONG_S)
@@ -107,7 +113,7 @@ def test_only_the_time_in_which_the_process_runs_and_writes_counts() -> None:
         assert watch.fault() is None
         watch.start(lambda _: None)
         wait_for(watch.fault)
-        with watch.reading():
+        with watch.suspended():
             time.sleep(2 * disk_faults.STUCK_S)
             assert watch.fault() is None
         wait_for(watch.fault)
@@ -222,11 +228,11 @@ def test_an_idle_member_names_a_loss_until_it_has_written_the_data_again(
         assert storage.recovered.snapshot.last.index >= committed > 0
 
 
-def test_an_idle_member_keeps_running_while_its_directory_is_elsewhere(begin: Begin, tmp_path: Path) -> None:
+def test_an_idle_member_keeps_running_while_its_directory_is_quarantined(begin: Begin, tmp_path: Path) -> None:
     node = NodeWithFiles(tmp_path)
     peer = leading(begin, node)
     peer.save_snapshot(LONG_S)  # the log is idle from now on
-    moved = node.path.rename(tmp_path / "moved")
+    moved = node.path.rename(tmp_path / "member.aside")
     next(moved.glob("*.snap")).rename(tmp_path / "snapshot")  # a new one would need a write
     assert peer.check_files().startswith("its data directory was deleted, renamed or replaced")
     assert not can_send_snapshot(peer)  # a backup tries this first
@@ -237,6 +243,45 @@ def test_an_idle_member_keeps_running_while_its_directory_is_elsewhere(begin: Be
     assert (peer.describe()["state"], node.end_reasons) == ("running", [])
     moved.rename(node.path)
     wait_for(lambda: peer.check_files() is None)
+
+
+@pytest.mark.parametrize("pattern", ["*.seg", "IDENTITY", "*.snap", "."])
+def test_a_write_waits_for_space_while_only_memory_has_a_file(
+    begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: str
+) -> None:
+    monkeypatch.setattr(file_check, "CHECK_S", 0.05)
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    committed = peer.save_snapshot(LONG_S)
+    node.files.is_full = True
+    if pattern == ".":
+        shutil.rmtree(node.path.rename(tmp_path / "deleted"))
+    else:
+        max(node.path.glob(pattern)).unlink()
+    index = peer.propose(join_batches([raw_batch([b"y"])])).index
+    wait_for(lambda: "its disk has no space" in str(peer.status()["lost_files"]))
+    wait_for(lambda: fault_of(peer) is None)
+    assert (peer.status()["state"], node.stopped, node.end_reasons) == ("running", None, [])
+    assert committed <= peer.status()["commit_index"] < index
+    node.files.is_full = False
+    wait_for(lambda: peer.status()["commit_index"] >= index and peer.check_files() is None)
+    peer.kill(LONG_S)
+    with closing(node.open_storage(nullcontext)) as storage:
+        assert storage.recovered.last.index >= index
+
+
+def test_a_kill_ends_the_wait_for_space_and_no_start_forgets_the_log(begin: Begin, tmp_path: Path) -> None:
+    node = NodeWithFiles(tmp_path)
+    peer = leading(begin, node)
+    node.files.is_full = True
+    max(node.path.glob("*.seg")).unlink()
+    peer.propose(join_batches([raw_batch([b"y"])]))
+    wait_for(lambda: "its disk has no space" in str(peer.status()["lost_files"]))
+    with pytest.raises(PeerFailed, match="the disk is full"):
+        peer.kill(LONG_S)
+    node.files.is_full = False
+    with pytest.raises(LogDamaged, match="was lost while the disk was full"):
+        node.open_storage(nullcontext)
 
 
 def test_a_peer_that_cannot_rewrite_its_log_does_not_restart_without_it(begin: Begin, tmp_path: Path) -> None:

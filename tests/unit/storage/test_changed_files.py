@@ -23,15 +23,12 @@ from raft_actors.storage import wal
 from raft_actors.storage.directory import (
     COUNTS,
     read_restorable_mark,
-    read_stopped,
     write_restorable_mark,
-    write_stopped,
 )
 from raft_actors.storage.files import Files, FileStatus
 from raft_actors.storage.inspection import delete_beside, quarantine
 from raft_actors.storage.interface import Recovered
 from raft_actors.storage.wal import FileStorage
-from tests.support.as_macos import IS_MACOS
 from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, meta, take_snapshot, vote
 
@@ -243,19 +240,6 @@ class TestTheLastSegment:
         files.power_cut(nothing)
         assert open_log(PATH, files).recovered.last.index == 4
 
-    def test_a_rewrite_that_fills_the_disk_leaves_space_to_record_the_damage(self) -> None:
-        """Without a STOPPED file, the next start would silently lack the segment."""
-        files = FaultyFiles()
-        files.limit(1 << 30)
-        storage = with_entries(open_log(PATH, files), 300)
-        files.fill()
-        files.foreign_bytes -= 8192
-        files.rename(0, FIRST, "kept")
-        with pytest.raises(LogDamaged):
-            storage.write([append(command(1, 301))])
-        write_stopped(PATH, "damaged", files=files)
-        assert read_stopped(PATH, files=files) == "damaged"
-
     def test_a_check_that_the_disk_rejects_acknowledges_nothing(self) -> None:
         files = FaultyFiles()
         storage = with_entries(open_log(PATH, files), 3)
@@ -385,20 +369,18 @@ class TestTheWholeDirectory:
             assert storage.check_files() is None
             assert after_a_crash(place).last.index == 3
 
-    @pytest.mark.parametrize("how", ["renamed", "renamed and replaced", "deleted and replaced"])
-    def test_one_that_was_renamed_or_replaced_is_only_reported(self, place: Path, how: str) -> None:
+    @pytest.mark.parametrize("how", ["renamed", "deleted"])
+    def test_one_whose_path_another_directory_has_taken_is_only_reported(self, place: Path, how: str) -> None:
         with closing(with_entries(open_log(place), 3)) as storage:
             moved = place.rename(place.with_name("moved"))
             (moved / FIRST).unlink()
-            if "deleted" in how:
+            if how == "deleted":
                 shutil.rmtree(moved)
-            if "replaced" in how:
-                place.mkdir()
+            place.mkdir()
             before = sorted(place.parent.rglob("*"))
             assert loss_of(storage).startswith("its data directory was deleted, renamed or replaced")
-            assert (str(moved) in loss_of(storage)) == ("renamed" in how and not IS_MACOS)
             assert storage.check_files().snapshot_index == 0
-            with pytest.raises(StorageFailed, match="its directory was removed or replaced"):
+            with pytest.raises(StorageFailed, match="another directory has taken the path"):
                 storage.write([append(command(1, 4))])
             assert sorted(place.parent.rglob("*")) == before
 

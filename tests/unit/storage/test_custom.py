@@ -102,7 +102,7 @@ def test_a_wrapped_file_storage_opens_an_empty_folder_and_locks_it(path):
         Path(path, "LOCK").unlink()
         with pytest.raises(DirectoryLocked):
             opened(path, FILES)
-        assert storage.check_files() is None
+        assert storage.file_storage.check_files() is None
         assert Path(path, "LOCK").exists()
 
 

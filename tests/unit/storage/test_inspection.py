@@ -168,7 +168,7 @@ class TestQuarantine:
         mine = zombie.recovered.incarnation.directory_id
         assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine) is not None
         successor = open_at(place)
-        with pytest.raises(StorageFailed, match="removed or replaced"):
+        with pytest.raises(StorageFailed, match="it was quarantined"):
             zombie.write([append(command(1, 1))])
         successor.write([append(command(2, 1))])
         zombie.close()
@@ -177,16 +177,24 @@ class TestQuarantine:
         assert again.recovered.entries == (command(2, 1),)
         again.close()
 
-    def test_writes_fail_once_the_directory_is_renamed(self, place: Path) -> None:
-        """A sync into a renamed directory succeeds, and no start will find what was written."""
-        storage = open_at(place)
-        storage.write([append(command(1, 1))])
-        place.rename(place.with_name("elsewhere"))
-        with pytest.raises(StorageFailed, match="its directory was removed"):
-            storage.write([append(command(1, 2))])
-        with pytest.raises(StorageFailed):
-            storage.write([append(command(1, 2))])
-        storage.close()
+    @pytest.mark.parametrize("permanently", [False, True])
+    @pytest.mark.parametrize("then", ["nothing", "parent renamed", "moved", "deleted"])
+    def test_a_zombie_does_not_return_to_its_free_path(self, tmp_path: Path, permanently: bool, then: str) -> None:
+        place = tmp_path / "store" / "0"
+        zombie = open_at(place)
+        mine = zombie.recovered.incarnation.directory_id
+        aside = quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine, permanently=permanently)
+        if then == "parent renamed":
+            place.parent.rename(tmp_path / "other")
+        assert "it was quarantined" in zombie.check_files().why
+        if then == "moved":
+            Path(aside).rename(tmp_path / "kept")
+        elif then == "deleted":
+            shutil.rmtree(aside)
+        with pytest.raises(StorageFailed, match="it was quarantined"):
+            zombie.write([append(command(1, 1))])
+        zombie.close()
+        assert not place.exists()
 
     def test_only_one_quarantined_directory_is_kept(self, place: Path) -> None:
         for _ in range(3):

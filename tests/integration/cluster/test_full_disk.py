@@ -1,0 +1,30 @@
+"""A store survives the loss of its files on a full disk. tests/support/cluster/full_disk.py has the scenario."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.world import REPOSITORY
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(300)]
+
+MOUNT = 'mount -t tmpfs -o size=24m,mode=700 none "$0" && exec "$@"'
+
+
+@pytest.mark.parametrize(("pattern", "members"), [("*/*.seg", 1), ("*/*.seg", 3), ("*/*.snap", 1), ("0", 1)])
+def test_status_names_the_loss_until_the_members_have_written_it_again(
+    tmp_path: Path, pattern: str, members: int
+) -> None:
+    mounted = ["unshare", "-rm", "sh", "-c", MOUNT, str(tmp_path)]
+    if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("this user may not create a mount namespace")
+    command = [*mounted, sys.executable, "-m", "tests.support.cluster.full_disk", str(tmp_path), pattern, str(members)]
+    environment = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
