@@ -21,7 +21,7 @@ class Candidate:
 
         def schedule(term: kv.types.Permit) -> None:
             while term.alive:
-                self.store.put("scheduled by", name, fence=term)  # rejected if another one leads by now
+                self.store.put("scheduled by", name)  # rejected if another one leads by now
                 time.sleep(0.1)
 
         while True:

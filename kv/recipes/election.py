@@ -48,7 +48,7 @@ class _Election(Generic[L]):
         """Returns a context manager that waits, without a timeout, until this process is the leader.
 
         Use it as `with election.lead() as term:`, or with `async with` in a coroutine. The process leads until the
-        block ends. `term` is a lock's permit: check `term.alive`, and pass `fence=term` to writes.
+        block ends. Its writes carry the fence of `term`, a lock's permit. Threads and Ray tasks pass `fence=term`.
         """
         return self._lock
 
@@ -65,7 +65,7 @@ class Election(_Election[Lock]):
 
     Example:
         def schedule(term):
-            store.put("plan", "v1", fence=term)  # rejected once another process leads
+            store.put("plan", "v1")  # rejected once another process leads
 
         store.election("scheduler").run(schedule)
     """
@@ -75,7 +75,7 @@ class Election(_Election[Lock]):
         """Waits until this process leads, calls `function(term)`, then steps down.
 
         Args:
-            function: The leader's work. It receives a `Permit`, for checking `term.alive` and passing as `fence=`.
+            function: The leader's work. It receives a `Permit`, whose fence its writes carry, as in a lock's block.
 
         Returns:
             The function's result, or None if `cancel` was called before this process became the leader.

@@ -68,6 +68,20 @@ class Holder:
         return " ".join(errors)
 
 
+@ray.remote(num_cpus=0, max_retries=0)
+def write_late(name: str) -> str:
+    """Writes inside two nested blocks, once the test has set a key. Returns the error."""
+    store = kv.connect(NAME, timeout_s=SLOW_S)
+    try:
+        with store.lock(name, ttl_s=TTL_S), store.lock(f"{name}/inner", ttl_s=10 * SLOW_S):
+            store.put(f"{name}/pid", os.getpid())
+            store.wait_for(f"{name}/result", timeout_s=2 * SLOW_S)
+            store.put(f"{name}/result", "late")
+    except kv.LeaseEnded as rejection:
+        return str(rejection)
+    return ""
+
+
 def take_over(store: kv.Client, name: str) -> tuple[kv.types.Permit, kv.types.Permit, kv.types.Claim]:
     """Waits for the lock, the election and the item that a `Holder` has, and returns them."""
     with ThreadPoolExecutor(3) as threads:
@@ -119,6 +133,18 @@ class TestHolderFailures:
         for each in (held, term, item):
             each.end()
         ray.kill(holder)
+
+    def test_a_suspended_block_cannot_overwrite_its_successor(self, store: kv.Client) -> None:
+        writing = write_late.remote("block")
+        process = psutil.Process(store.wait_for("block/pid", timeout_s=SLOW_S))
+        process.suspend()
+        try:
+            with store.lock("block", timeout_s=SLOW_S):
+                store.submit_put("block/result", "new", timeout_s=SLOW_S)  # the release waits for it
+        finally:
+            process.resume()
+        assert "the lock 'block' of the enclosing" in ray.get(writing, timeout=SLOW_S)
+        assert store.get("block/result") == "new"
 
     def test_a_holder_keeps_its_lock_while_leaders_stall_and_die(self, store: kv.Client) -> None:
         store.put("kept/begin", -1)

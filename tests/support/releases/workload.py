@@ -101,6 +101,10 @@ class Workload:
         store.append(f"{prefix}leased/log", "b")
         self._kept.append(held := store.lock(f"{prefix}lock").acquire())
         store.put(f"{prefix}fenced", 1, fence=held)
+        with suppress(kv.LeaseEnded), store.lock(f"{prefix}outer") as outer:
+            store.put(f"{prefix}fenced", 1, fence=held)  # two fences
+            store.end_lease(outer.id)
+            store.put(f"{prefix}fenced", 2, fence=held)  # which is rejected
         self._wait(lambda: store.aio.lock(f"{prefix}lock", timeout_s=0.1).acquire())
         self._wait(lambda: store.aio.lock(f"{prefix}lock").acquire())
         store.semaphore(f"{prefix}semaphore").configure(permits=2)
