@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import COMMAND_MALFORMED
 from raft_actors.kv.protocol.commands import (
+    CALL_KEYS_MAX,
     HOLDER_BYTES_MAX,
     Opcode,
     encode_name,
@@ -148,10 +149,11 @@ def decode_fenced(command: bytes) -> tuple[int, bytes]:
 def decode_fenced_many(command: bytes) -> tuple[tuple[int, ...], bytes]:
     """Returns the fences' leases and the wrapped command."""
     _, count = head_of(_FENCED_MANY, command)
-    require_count(count)
+    if not 1 <= count <= CALL_KEYS_MAX:
+        raise COMMAND_MALFORMED.of()
     head = Struct(f"<{_FENCED_MANY.size}x{count}Q")
     lease_ids, wrapped = head_of(head, command), command[head.size :]
-    if not lease_ids or not wrapped or wrapped[0] in (Opcode.FENCED, Opcode.FENCED_MANY):
+    if not wrapped or wrapped[0] in (Opcode.FENCED, Opcode.FENCED_MANY):
         raise COMMAND_MALFORMED.of()
     return lease_ids, wrapped
 
