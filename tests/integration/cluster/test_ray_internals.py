@@ -120,6 +120,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.DISCONNECT: lambda: internals.wrap_disconnect(lambda each: each),
     internals.WORKER_EXIT: lambda: internals.before_worker_exit(lambda: None),
     internals.RAY_CLIENT: connection,
+    internals.RAY_CLIENT_DISCONNECT: internals.ray_client_connection,
     internals.QUIET_GET: lambda: result_of(ray.put(1), PATIENCE_S),
     internals.METHOD_OPTIONS: lambda: kv.start(STORE),
     actor_internals.ACTOR_CLASSES: define_durable_actor,
