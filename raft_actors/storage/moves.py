@@ -26,7 +26,7 @@ from raft_actors.storage.files import READ, Files, closed_after
 LOCATION: Final = "LOCATION"
 
 
-class Location(NamedTuple):
+class DirectoryLocation(NamedTuple):
     """The content of the LOCATION file."""
 
     directory_id: str
@@ -39,20 +39,20 @@ class Location(NamedTuple):
     def encode(self) -> bytes:
         return json.dumps(self._asdict()).encode()
 
-    def is_older_than(self, other: Location | None) -> bool:
+    def is_older_than(self, other: DirectoryLocation | None) -> bool:
         return other is not None and other.directory_id == self.directory_id and self.recreations < other.recreations
 
 
-def _decode(content: str | bytes) -> Location | None:
+def _decode(content: str | bytes) -> DirectoryLocation | None:
     with suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError):
         fields = json.loads(content)
-        return Location(
+        return DirectoryLocation(
             str(fields["directory_id"]), str(fields["path"]), int(fields["recreations"]), bool(fields["is_outdated"])
         )
     return None
 
 
-def _read_location(files: Files, path: str) -> Location | None:
+def _read_location(files: Files, path: str) -> DirectoryLocation | None:
     """Returns None unless `path` is a directory with a readable LOCATION of our user."""
     with suppress(OSError, StorageError, ValueError):
         return _decode(read_text(files, path, LOCATION) or "")
@@ -79,7 +79,7 @@ class Moves:
         """`content` is that of the directory's LOCATION, or empty."""
         self._directory, self._files = directory, directory.files
         recreations = found.recreations if (found := _decode(content)) else 0
-        self.location = Location(directory.identity.directory_id.hex(), directory.path, recreations)
+        self.location = DirectoryLocation(directory.identity.directory_id.hex(), directory.path, recreations)
         """What LOCATION should say."""
         self._was_quarantined = False
         """Stays set, because the quarantined directory may be moved or deleted while its member still runs."""

@@ -377,8 +377,8 @@ class TestCommandLine:
             shutil.copytree(ROOT / package, tmp_path / package, ignore=UNFINISHED_BYTECODE)
         broken = tmp_path / "raft_actors" / "storage" / "wal.py"
         source = broken.read_text()
-        assert source.count("            self._files.sync_data(self._descriptor)\n") == 1
-        broken.write_text(source.replace("            self._files.sync_data(self._descriptor)\n", ""))
+        assert source.count("            self._files.sync_data(descriptor)\n") == 1
+        broken.write_text(source.replace("            self._files.sync_data(descriptor)\n", ""))
         code, summary, text = command_line("crashes", "--json", tree=tmp_path)
         assert (code, summary["count_run"], summary["case"]) == (1, 1, 0)
         assert summary["rule"] in text

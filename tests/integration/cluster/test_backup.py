@@ -38,7 +38,7 @@ from raft_actors.storage.inspection import member_path, quarantine
 from raft_actors.storage.restoring import RestoreTarget, RestoreWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, shutting_down
+from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, has_ended, shutting_down
 from tests.support.s3 import S3
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -186,9 +186,12 @@ def peer_of(name: str, member: int) -> Any:
 def lose(name: str, member: int, data_dir: Path, to: Path) -> None:
     """Simulates the loss of the member's node: kills its actors, and moves its directory to `to`."""
     to.mkdir(parents=True, exist_ok=True)
-    shutil.move(data_dir / name / str(member), to / str(member))
+    pid = next(each.pid for each in kv.status(name).members if each.id == member)
+    aside = shutil.move(data_dir / name / str(member), to / f"{member}.aside")  # or the member would make it again
     for actor in (peer_name(name, MemberId(member)), server_name(name, MemberId(member))):
         ray.kill(ray.get_actor(actor, namespace=NAMESPACE), no_restart=True)
+    eventually(lambda: has_ended(pid))
+    shutil.move(aside, to / str(member))
 
 
 def store_options(name: str, data_dir: str) -> GroupOptions:

@@ -10,10 +10,12 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.errors import PeerFailed, StartFailed
-from tests.integration.cluster.test_shutdown import CONFIG, crash, errors_of, save_twice
-from tests.support.cluster.world import actors_of, all_running, eventually
+from tests.support.cluster.lost_files import crash, errors_of, save_twice
+from tests.support.cluster.world import FAST, actors_of, all_running, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+CONFIG = kv.Config(raft=FAST)
 
 
 def started(name: str, root: Path, members: int) -> kv.Client:

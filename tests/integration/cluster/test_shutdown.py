@@ -20,6 +20,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, DirectoryLocked, PeerFailed, RaftActorsError, StorageError, UnknownStore
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.storage.inspection import inspect_directory
+from tests.support.cluster.lost_files import crash, errors_of, save_twice
 from tests.support.cluster.world import FAST, actors_of, all_running, eventually, keeper_of, kill_process, leader_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -65,15 +66,6 @@ def delete_files(data_dir: str, pattern: str) -> None:
     assert files
     for file in files:
         file.unlink(missing_ok=True)  # a compaction may have been faster
-
-
-def save_twice(group: str, member_id: int) -> None:
-    """Leaves an idle log that ends at the newest snapshot, and is of no use without one."""
-    peer = ray.get_actor(peer_name(group, MemberId(member_id)), namespace=NAMESPACE)
-    for number in range(2):
-        kv.connect(group).put("a", number)
-        index = max(member.commit_index or 0 for member in kv.status(group).members)
-        eventually(lambda: ray.get(peer.save_snapshot.remote()) >= index)  # noqa: B023
 
 
 def test_a_shutdown_replaces_a_deleted_snapshot_or_else_leaves_the_store_running(
@@ -139,17 +131,6 @@ def test_a_store_whose_files_were_changed_resumes_with_every_write(
     kv.shutdown(group_name)
     store = kv.start(group_name, data_dir=data_dir, config=CONFIG)
     assert [store.get(f"key/{number}") for number in range(40)] == list(range(40))
-
-
-def crash(group: str) -> None:
-    """Ends the group's actors without a shutdown, as the end of Ray does."""
-    for actor in [ray.get_actor(name, namespace=NAMESPACE) for name in actors_of(group)]:  # the keeper first
-        ray.kill(actor)
-    eventually(lambda: not actors_of(group))
-
-
-def errors_of(group: str) -> list[str]:
-    return [member.error for member in kv.status(group).members if member.error]
 
 
 @pytest.mark.slow_cluster

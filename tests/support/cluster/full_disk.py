@@ -21,6 +21,7 @@ from raft_actors import kv
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, StorageError
 from raft_actors.network.names import NAMESPACE, peer_name
+from tests.support.cluster.lost_files import errors_of
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import FAST, eventually
 
@@ -56,10 +57,6 @@ def kept_full(disk: Path) -> Iterator[None]:
     (disk / "other").unlink()
 
 
-def errors() -> list[str]:
-    return [member.error for member in kv.status(NAME).members if member.error]
-
-
 def lose(pattern: str, disk: Path) -> None:
     """Deletes the matching files or directories. A hard link keeps each file's space, as a backup's link would."""
     for path in list((disk / NAME).glob(pattern)):
@@ -81,18 +78,19 @@ def survive(pattern: str, disk: Path, members: int) -> None:
 
     def are_all_stuck() -> bool:
         lose(pattern, disk)  # each repair spends a part of the reserve
-        return len(errors()) == members and all("no space" in each or pattern == SNAPSHOTS for each in errors())
+        return len(errors_of(NAME)) == members and all(
+            "no space" in each or pattern == SNAPSHOTS for each in errors_of(NAME)
+        )
 
     with kept_full(disk):
         eventually(are_all_stuck, 90)
         with contextlib.suppress(OperationError):  # rejected, or waiting for space
             store.delete("absent", timeout_s=2)
         assert store.get("key/0", timeout_s=30) == VALUE
-        print(pattern, members, errors())
         if pattern != SNAPSHOTS:
             with pytest.raises(StorageError, match=r"was not shut down.*no space.*free some space"):
                 kv.shutdown(NAME)
-    eventually(lambda: not errors(), 90)
+    eventually(lambda: not errors_of(NAME), 90)
     eventually(lambda: store.put("later", 1, timeout_s=30))
     assert [member.pid for member in kv.status(NAME).members] == pids, "a peer has ended"
     kv.shutdown(NAME)

@@ -337,8 +337,8 @@ def run_scenario(program: str, directory: str, *, timeout_s: float = 280) -> dic
 
 
 def take_away(directory: Path) -> None:
-    """Takes a running member's directory away, as if its disk were lost. The member would make a deleted one again."""
-    directory.rename(Path(tempfile.mkdtemp(dir=directory.parents[2], prefix="lost-"), directory.name))
+    """Takes a running member's directory away, as if its disk were lost. Only a quarantined one is not made again."""
+    directory.rename(Path(tempfile.mkdtemp(dir=directory.parents[2], prefix="lost-"), f"{directory.name}.aside"))
 
 
 def lose_member_1(group: raft_actors.Group, data_dir: str) -> None:

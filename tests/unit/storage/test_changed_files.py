@@ -27,30 +27,24 @@ from raft_actors.storage.directory import (
 )
 from raft_actors.storage.files import Files, FileStatus
 from raft_actors.storage.inspection import delete_beside, quarantine
-from raft_actors.storage.interface import Recovered
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, MachineStopped, everything, nothing, some
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, OTHER, append, command, meta, take_snapshot, vote
-
-FIRST = "log-00000001.seg"
+from tests.support.storage.running_logs import (
+    FIRST,
+    HookedFiles,
+    WatchedFiles,
+    after_a_crash,
+    at_call,
+    loss_of,
+    open_log,
+    with_entries,
+)
 
 
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0, raising=False)
-
-
-class HookedFiles(Files):
-    """Real files. Instead of a sync, they run the action that the test has set, once."""
-
-    before_sync: Callable[[], object] | None = None
-
-    def sync(self, descriptor: int) -> None:
-        action, self.before_sync = self.before_sync, None
-        if action is not None:
-            action()
-
-    sync_data = sync
 
 
 class CopiedDuringSync(FaultyFiles):
@@ -63,26 +57,6 @@ class CopiedDuringSync(FaultyFiles):
             copy = self.open(self.open_directory(PATH), "copy", os.O_CREAT)
             self.write(copy, bytes(self.cached_names[FIRST].cache), 0)
             self.rename(0, "copy", FIRST)
-
-
-def open_log(path: Path | str, files: Files | FaultyFiles | None = None, segment_bytes: int = 1 << 20) -> FileStorage:
-    options = {"segment_bytes_max": segment_bytes, "allow_unsafe_data_dir": True, "files": files or HookedFiles()}
-    return FileStorage.open(str(path), group=GROUP, member_id=MEMBER, **options)
-
-
-def with_entries(storage: FileStorage, last_index: int) -> FileStorage:
-    storage.write_genesis(GENESIS)
-    storage.write([vote(1, OTHER)])
-    for index in range(1, last_index + 1):
-        storage.write([append(command(1, index))])
-    return storage
-
-
-def after_a_crash(directory: Path) -> Recovered:
-    """Starts on a copy of the directory, so that the open storage has no chance to repair anything."""
-    copy = shutil.copytree(directory, directory.with_name("crashed"), symlinks=True)
-    with closing(open_log(copy)) as storage:
-        return storage.recovered
 
 
 def replace_by_copy(file: Path) -> None:
@@ -123,12 +97,6 @@ def replace_by_other_bytes(file: Path) -> None:
     other = file.with_name("other")
     other.write_bytes(bytes(file.stat().st_size))
     other.replace(file)
-
-
-def loss_of(storage: FileStorage) -> str:
-    loss = storage.check_files()
-    assert loss is not None
-    return loss.why
 
 
 LOSSES = (replace_by_older_copy, rename, replace_by_link, truncate, empty, delete)
@@ -246,23 +214,6 @@ class TestTheLastSegment:
         files.fail_read_at = files.read_calls
         with pytest.raises(StorageFailed, match=os.strerror(errno.EIO)):
             storage.write([append(command(1, 4))])
-
-
-class WatchedFiles(HookedFiles):
-    """Real files that call `before_call` before each of their calls."""
-
-    def __init__(self) -> None:
-        self.before_call: Callable[[], object] = lambda: None
-
-    def __getattribute__(self, name: str) -> object:
-        if not name.startswith("_") and hasattr(Files, name):
-            self.before_call()
-        return super().__getattribute__(name)
-
-
-def at_call(number: int, action: Callable[[], object]) -> Callable[[], object]:
-    calls = count()
-    return lambda: next(calls) == number and action()
 
 
 class TestTheWholeDirectory:

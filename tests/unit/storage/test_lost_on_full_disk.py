@@ -13,7 +13,7 @@ from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, nothing
 from tests.support.storage.logs import append, command, take_snapshot
-from tests.unit.storage.test_changed_files import FIRST, loss_of, open_log, with_entries
+from tests.support.storage.running_logs import FIRST, loss_of, open_log, with_entries
 
 ENTRIES = 30
 CHANGES: dict[str, Callable[[FaultyFiles], object]] = {

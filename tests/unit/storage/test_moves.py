@@ -20,7 +20,7 @@ from raft_actors.storage.inspection import delete_directory, inspect_directory
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.world import REPOSITORY
 from tests.support.storage.logs import GROUP, MEMBER, append, command, meta, take_snapshot
-from tests.unit.storage.test_changed_files import (
+from tests.support.storage.running_logs import (
     HookedFiles,
     WatchedFiles,
     after_a_crash,
@@ -207,7 +207,7 @@ def test_after_a_crash_at_any_call_at_most_one_copy_opens_and_it_has_every_write
 
 UNMOUNTING = """
 import os, subprocess, sys
-from tests.unit.storage.test_changed_files import loss_of, open_log, with_entries
+from tests.support.storage.running_logs import loss_of, open_log, with_entries
 point, *source = sys.argv[1:]
 subprocess.run(["mount", *source, point], check=True)
 storage = with_entries(open_log(f"{point}/store/0"), 3)
