@@ -109,16 +109,55 @@ class TestARelease:
     def test_waits_for_the_writes_with_a_permits_fence(self, sim: Sim) -> None:
         store = sim.connect()
         semaphore = store.semaphore("x", permits=2)
-        submit_slowly(store, fence=semaphore.acquire())
+        submit_slowly(sim.connect(), fence=semaphore.acquire())
         semaphore.release()
         assert last_write(store) == WRITES
 
+    def test_after_a_bare_acquire_lets_no_submitted_write_overwrite_the_successor(self, sim: Sim) -> None:
+        store, successor = sim.connect(), sim.connect()
+        held = store.lock("x").acquire()
+        submit_slowly(store)
+        held.release()
+        with successor.lock("x"):
+            successor.put("a", "successor")
+        store.close()
+        assert successor.get("a") == "successor"
+
+    def test_does_not_wait_for_what_was_submitted_before_the_acquire(self, sim: Sim) -> None:
+        store = sim.connect()
+        futures = submit_slowly(store)
+        store.lock("x").acquire().release()
+        assert not futures[-1].done()
+
+    def test_of_a_lease_waits_for_its_keys(self, sim: Sim) -> None:
+        with sim.connect() as store, store.lease() as lease:
+            futures = submit_slowly(store, lease=lease)
+        assert all(future.result() for future in futures)
+
+    def test_leaves_a_failed_write_for_the_close_to_report(self, sim: Sim) -> None:
+        store = sim.connect()
+        store.put("a", 1)
+        with store.lease():
+            store.submit_append("a", "text")
+        with pytest.raises(kv.OperationError, match="nobody has read"):
+            store.close()
+
+    @pytest.mark.parametrize("is_claim", [False, True])
+    def test_outlasts_an_outage_of_the_store_if_the_client_has_no_timeout(self, sim: Sim, is_claim: bool) -> None:
+        store = sim.connect(timeout_s=None)
+        store.queue("jobs").put(1)
+        with store.queue("jobs").claim(ttl_s=5) if is_claim else store.lock("x", ttl_s=5) as held:
+            sim.faults.pause(sim.faults.pick("leader"), for_s=8)
+            store.submit_put("a", 1, fence=held)
+        assert (store.get("a"), store.contenders()) == (1, [])
+
+    @pytest.mark.parametrize("is_fenced", [False, True])
     @pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
-    def test_of_a_claim_waits_too(self, sim: Sim, end: Any) -> None:
+    def test_of_a_claim_waits_too(self, sim: Sim, end: Any, is_fenced: bool) -> None:
         store = sim.connect()
         store.queue("jobs").put(1)
         job = store.queue("jobs").claim()
-        submit_slowly(store, fence=job)
+        submit_slowly(store, fence=job if is_fenced else None)
         end(store, job)
         assert (last_write(store), job.alive) == (WRITES, False)
 
@@ -173,10 +212,10 @@ class TestARelease:
         sim.gather(hold())
 
     def test_in_an_outage_waits_at_most_the_ttl_and_reports_the_loss(self, sim: Sim) -> None:
-        store = sim.connect("cut", timeout_s=None)
+        store = sim.connect("cut")
         with pytest.raises(kv.LeaseEnded), store.lock("x", ttl_s=5):  # noqa: PT012
             sim.faults.isolate("cut")
-            future, began_s = store.submit_put("a", 1), sim.now_s
+            future, began_s = store.submit_put("a", 1, timeout_s=None), sim.now_s
         assert sim.now_s - began_s == pytest.approx(5, abs=0.1)
         with sim.connect().lock("x"):
             sim.faults.heal()

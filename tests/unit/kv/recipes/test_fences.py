@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import pickle
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -225,6 +227,35 @@ class TestTasks:
 
         assert [isinstance(each, kv.LeaseEnded) for each in asyncio.run(main())] == [False, is_lost, False]
         assert set(store.scan()) == {"stranger", "parent"} | (set() if is_lost else {"child"})
+
+    def test_a_child_of_a_lost_block_writes_once_it_has_acquired_that_lock_again(self, store: kv.Client) -> None:
+        async def child() -> None:
+            async with store.aio.lock("another"):
+                with pytest.raises(kv.LeaseEnded, match="acquire the lock again"):
+                    await store.aio.put("a", "late")
+            async with store.aio.lock("x"):
+                await store.aio.put("b", 1)
+
+        async def main() -> None:
+            with suppress(kv.LeaseEnded):
+                async with store.aio.lock("x") as held:
+                    revoke(store, held)
+                    context = contextvars.copy_context()
+            await asyncio.create_task(child(), context=context)
+
+        asyncio.run(main())
+        assert store.scan() == {"b": 1}
+
+    def test_overlapping_blocks_keep_no_earlier_lock_in_memory(self, store: kv.Client) -> None:
+        earlier, leases = ExitStack(), []
+        for number in range(5):
+            later = ExitStack()
+            leases.append(weakref.ref(later.enter_context(store.lock(str(number)))._held))
+            earlier.close()
+            earlier = later
+        gc.collect()
+        assert leases[0]() is None
+        earlier.close()
 
     @pytest.mark.parametrize("way", ["task", "shield", "to_thread", "finally"])
     def test_work_that_the_cancellation_does_not_stop_is_rejected(self, store: kv.Client, way: str) -> None:

@@ -158,7 +158,7 @@ class TestClaims:
             jobs.put("a")
             with ThreadPoolExecutor(1) as threads, jobs.claim():  # type: ignore[union-attr]
                 servers.holding = True
-                load = [busy.submit_put("a", number) for number in range(2)]
+                load = [threads.submit(busy.submit_put, "a", number).result() for number in range(2)]
                 with pytest.raises(kv.errors.Overloaded):
                     busy.put("a", 2)
                 urgent = client._pools[OperationKind.URGENT]
