@@ -20,11 +20,14 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import ConditionKind, encode_commit
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.results import decode_committed
-from raft_actors.kv.protocol.values import DEPTH_MAX, decode
+from raft_actors.kv.protocol.values import decode
 from raft_actors.kv.server import equality
 from tests.campaigns.values import damaged
 from tests.support import error_cases
 from tests.support.kv.store import GENEROUS, Store, to_encoded
+
+DEPTH_MAX = 64
+"""Not imported: logged comparisons must keep their results, even if clients learn to write deeper values."""
 
 # The values of one row are equal, or nearly so.
 ALIKE: list[list[Any]] = [
@@ -116,6 +119,19 @@ def test_generated_values_compare_as_in_python() -> None:
 def test_the_deepest_native_value(wrap: Any) -> None:
     assert is_equal(nested(1, wrap), nested(1.0, wrap))
     assert not is_equal(nested(1, wrap), nested(2.0, wrap))
+
+
+@pytest.mark.long
+def test_the_deepest_tuple_fits_on_a_small_stack() -> None:
+    program = (
+        "import pickle, sys, threading\n"
+        "from raft_actors.kv.server.equality import Comparer, Limits\n"
+        "threading.stack_size(2**20)\n"
+        "pair = pickle.load(sys.stdin.buffer)\n"
+        "threading.Thread(target=lambda: print(Comparer(Limits()).are_equal(*pair))).start()"
+    )
+    pair = [to_encoded(nested(leaf, lambda x: (x,))).data for leaf in (1, 1.0)]
+    assert subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps(pair)) == b"True\n"
 
 
 def test_equal_values_of_the_most_different_sizes() -> None:
