@@ -8,12 +8,15 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.cluster.attachment import require_same_archive
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.config import ArchiveOptions
-from raft_actors.core.types import EntryId
+from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
 from raft_actors.storage.wal import FileStorage
+from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
+from tests.unit.cluster.stepped import KeeperOnFakes
 
 pytestmark = pytest.mark.quick
 
@@ -55,6 +58,15 @@ def test_the_newest_log_outweighs_the_directories_of_removed_members():
 def test_in_doubt_the_archive_counts():
     assert demanded_path([(NEW, None), (NEW, A), (NEW, None)]) == "s3://bucket/a"
     assert demanded_path([(None, A)]) == "s3://bucket/a"
+
+
+@pytest.mark.parametrize("detach", [False, True])
+def test_the_keeper_creates_a_member_without_the_archive_only_if_asked(detach):
+    keeper = KeeperOnFakes(replace(options_of(1), detach=detach))
+    found = FoundDirectory(member_id=MemberId(0), directory_id=directory_id(0), empty=False, path="/data", archive=A)
+    keeper.nodes.reports = [NodeReport(node=RayNode(node_id="a", address="a", labels={}), found=(found,), problem=None)]
+    assert isinstance(keeper.try_check(), ConfigError) is not detach
+    assert keeper.actors.made == ([0] if detach else [])
 
 
 def test_a_directory_does_not_own_an_archive_that_another_cluster_has_taken(tmp_path):
