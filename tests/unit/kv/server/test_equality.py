@@ -128,7 +128,9 @@ def test_the_deepest_tuple_fits_on_a_small_stack() -> None:
         "from raft_actors.kv.server.equality import Comparer, Limits\n"
         "threading.stack_size(2**20)\n"
         "pair = pickle.load(sys.stdin.buffer)\n"
-        "threading.Thread(target=lambda: print(Comparer(Limits()).are_equal(*pair))).start()"
+        "thread = threading.Thread(target=lambda: print(Comparer(Limits()).are_equal(*pair)))\n"
+        "thread.start()\n"
+        "thread.join()"
     )
     pair = [to_encoded(nested(leaf, lambda x: (x,))).data for leaf in (1, 1.0)]
     assert subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps(pair)) == b"True\n"
