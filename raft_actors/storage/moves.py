@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft_actors.errors import StorageError
-from raft_actors.storage.directory import QUARANTINE_SUFFIX, DataDirectory, exists, read_text
+from raft_actors.storage.directory import QUARANTINE_SUFFIX, RECREATING_SUFFIX, DataDirectory, exists, read_text
 from raft_actors.storage.files import READ, Files, closed_after
 
 LOCATION: Final = "LOCATION"
@@ -83,6 +84,10 @@ class Moves:
         """What LOCATION should say."""
         self._was_quarantined = False
         """Stays set, because the quarantined directory may be moved or deleted while its member still runs."""
+        self._is_recreating = False
+        """Whether `recreate` has begun, but has not succeeded."""
+        self.shared: set[str] = set()
+        """The files that are hard links to those of the moved copy, where a chown or a shred would reach them."""
 
     def obstacle(self) -> str | None:
         """Returns why the directory, which is not at its path, must not be made again there. Raises OSError."""
@@ -132,8 +137,18 @@ class Moves:
     def recreate(self, contents: dict[str, bytes]) -> None:
         """Makes the directory again, with these files and a new LOCATION. Raises as `DataDirectory.recreate` does."""
         new = self.location._replace(recreations=self.location.recreations + 1)
-        self._directory.recreate({**contents, LOCATION: new.encode()}, self._retire_copies)
-        self.location = new
+        self._is_recreating = True
+        self.shared = set(self._directory.recreate({**contents, LOCATION: new.encode()}, self._retire_copies))
+        self.location, self._is_recreating = new, False
+
+    def cancel_recreation(self) -> None:
+        """Undoes an unfinished `recreate`, because the directory is back at its path. Raises OSError."""
+        if self._is_recreating:
+            directory = self._directory
+            if (found := _read_location(self._files, directory.path)) and found.is_outdated:
+                self._files.close(directory.replace(LOCATION, [self.location.encode()]))
+            shutil.rmtree(directory.path + RECREATING_SUFFIX, ignore_errors=True)
+            self._is_recreating = False
 
     def _retire_copies(self) -> None:
         directory, files, path = self._directory, self._files, self._directory.path

@@ -73,6 +73,7 @@ def test_the_store_keeps_every_key_and_the_moved_copy_is_rejected(
         crash(group_name)
     else:
         kv.shutdown(group_name)
+        assert {file.stat().st_nlink for file in moved.glob("*/*/*")} == {1}, "the store shares a file with the copy"
     with pytest.raises(StartFailed, match=f"was not started.*is outdated.*new directory at {root}") as rejection:
         kv.start(group_name, data_dir=str(moved), config=CONFIG)
     assert "restart-member" not in str(rejection.value)

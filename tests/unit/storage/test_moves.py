@@ -77,7 +77,7 @@ def test_a_renamed_directory_is_complete_at_its_path_at_once(place: Path, levels
         if noticed_by == "write":
             storage.write([append(command(1, 6))])
         elif noticed_by == "check":
-            assert storage.check_files() is None
+            storage.check_files()
             with pytest.raises(DirectoryLocked):
                 open_log(place)
         else:
@@ -88,10 +88,25 @@ def test_a_renamed_directory_is_complete_at_its_path_at_once(place: Path, levels
     assert found.incarnation.directory_id == storage.recovered.incarnation.directory_id
 
 
+def test_after_the_snapshot_that_it_asks_for_the_directory_shares_no_file_with_the_moved_copy(place: Path) -> None:
+    with running(place) as storage:
+        take_snapshot(storage, 1, 3)
+        moved = rename(place)
+        storage.write([append(command(1, 6))])
+        loss = storage.check_files()
+        assert loss is not None
+        take_snapshot(storage, 1, loss.snapshot_index)
+        assert storage.check_files() is None
+    assert {file.stat().st_nlink for file in place.iterdir()} == {1}
+    for file in moved.iterdir():
+        file.write_bytes(b"shredded")
+    assert after_a_crash(place).last.index == 6
+
+
 def test_a_renamed_copy_stays_outdated_anywhere_until_its_advice_is_followed(place: Path) -> None:
     with running(place) as storage:
         moved = rename(place)
-        assert storage.check_files() is None
+        storage.check_files()
         storage.write([append(command(1, 6))])
     shutil.rmtree(place)
     require_outdated(moved.rename(place))
@@ -176,7 +191,27 @@ def test_a_rename_at_any_call_fails_no_write(tmp_path: Path) -> None:
             files.before_call = lambda: None
             if not action.called:
                 break
-            assert storage.check_files() is None
+            storage.check_files()
+            assert after_a_crash(place).last.index == 6
+    assert step > 10
+
+
+@pytest.mark.long
+def test_a_directory_that_is_moved_back_at_any_call_is_not_left_outdated(tmp_path: Path) -> None:
+    def move_back() -> None:
+        if not place.exists():
+            moved.rename(place)
+
+    for step in count():
+        files, place = WatchedFiles(), tmp_path / str(step) / "store" / "0"
+        with running(place, files) as storage:
+            moved = rename(place)
+            files.before_call = at_call(step, move_back)
+            storage.write([append(command(1, 6))])
+            files.before_call = lambda: None
+            if moved.exists():
+                break
+            assert list(place.parent.iterdir()) == [place]
             assert after_a_crash(place).last.index == 6
     assert step > 10
 
