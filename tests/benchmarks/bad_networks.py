@@ -36,9 +36,11 @@ class Row(NamedTuple):
     figure: str
     must: float | None = None
     """How many times better than the base the figure must be. The base is 1c03e02e, release 2.5.0, except for
-    the rows of `SINCE_3_0`.
+    the rows of `SINCE_3_0` and `SINCE_3_1`.
     None: `RATE_MUST` for a rate, and otherwise `OTHER_MUST`."""
     aim: float = 1
+    is_limit: bool = False
+    """Whether `must` and `aim` are upper limits of the figure itself, whatever the base's is."""
 
 
 FAR_TAIL: Final = (
@@ -73,6 +75,9 @@ GETS_BESIDE_PUTS: Final = (
 SINCE_3_0: Final = (  # their base is cb169118
     Row("disks that suddenly take 300 ms: the longest put, ms", "slowed-disks", "slowest", 1.8, 2),
     Row("a cut of 1 to 3 s from the leader: the longest wait after it, ms", "short-cut", "slowest", 2, 4),
+)
+SINCE_3_1: Final = (  # their base is 446bf3c1
+    Row("syncs of 3 s: the longest write, in syncs", "slow-commit", "slowest", 3, 2.01, is_limit=True),
 )
 ROWS: Final = (
     *FAR_TAIL,
@@ -129,6 +134,7 @@ ROWS: Final = (
     *GETS_BESIDE_PUTS,
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
     *SINCE_3_0,
+    *SINCE_3_1,
     Row("a follower fetches 256 MiB under 10 % loss: the slowest seed, s", "snapshot-10", "slowest"),
     Row("the same for 128 MiB under 20 % loss", "snapshot-20", "slowest"),
     Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99"),
@@ -195,6 +201,9 @@ def target_rows(results: Results) -> list[dict[str, str]]:
 def _compared(row: Row, base: float, here: float) -> dict[str, str]:
     if row.figure.endswith("failed"):
         return {"times better": "-", "reached": "MISSED" if here else "aim"}
+    if row.is_limit:
+        assert row.must is not None
+        return {"times better": "-", "reached": reached(-here, -row.must, -row.aim)}
     if row.figure.endswith("share"):  # a ratio already, and the base's may be 0
         return {"times better": "-", "reached": reached(here, row.must, row.aim)}
     larger, smaller, must = (here, base, RATE_MUST) if row.figure.endswith("rate") else (base, here, OTHER_MUST)

@@ -414,6 +414,23 @@ def slowed_disks(seed: int, count: int = 20) -> Figures:
         return {"slowest": max(load.took_ms)}
 
 
+def slow_commit(seed: int, sync_s: float = 3) -> Figures:
+    """A commit takes longer than an attempt may wait. The figure is in syncs; a write fails after 40 s."""
+    with simulated(seed, members=1) as trial:
+        trial.sim.faults.slow_disk(0, 1000 * sync_s)
+        return {"slowest": max(put_s(trial.sim, trial.store, 40) for _ in range(3)) / sync_s}
+
+
+def put_s(sim: raft_actors.Simulation[kv.Client], store: kv.Client, timeout_s: float) -> float:
+    """Returns how long one put takes; its timeout if it fails."""
+    began_s = sim.now_s
+    try:
+        store.put("key", VALUE, timeout_s=timeout_s)
+    except kv.OperationError:
+        return timeout_s
+    return sim.now_s - began_s
+
+
 def short_cut(seed: int, cuts_ms: Sequence[int] = range(1_000, 3_001, 100)) -> Figures:
     """One of 16 clients loses its requests to the leader, while the followers answer it. The figure is how long its put
     still takes once the link is back, after the worst of these cuts."""
@@ -583,6 +600,7 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "syncs-300-loss": partial(gets_beside_puts, share=0.1, disk_ms=(300, 300)),
     "paused-leader": paused_leader,
     "slowed-disks": slowed_disks,
+    "slow-commit": slow_commit,
     "short-cut": short_cut,
     "collapse-leader": partial(overload, 3, 45, 0, only_leader=True),
     "snapshot-10": partial(lagging_follower, 256, 0.1),

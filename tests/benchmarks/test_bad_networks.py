@@ -26,6 +26,12 @@ def test_a_failure_in_any_trial_of_the_far_tail_misses_the_target() -> None:
     assert (rows[-1]["here"], rows[-1]["reached"]) == ("1", "MISSED")
 
 
+@pytest.mark.parametrize(("syncs", "reached"), [(2, "aim"), (3, "must"), (3.1, "MISSED")])
+def test_a_limit_holds_for_the_worst_seed_whatever_the_base_does(syncs: float, reached: str) -> None:
+    (row,) = target_rows({"slow-commit": {"base": [{"slowest": 13}], "here": [{"slowest": 1}, {"slowest": syncs}]}})
+    assert row["reached"] == reached
+
+
 @pytest.mark.long
 def test_a_store_whose_queue_is_three_seconds_long_serves_at_least_half_its_capacity() -> None:
     assert network_trials.overload(members=1, call_ms=45, share=0, seed=0)["last rate"] >= 1000 / 45 / 2

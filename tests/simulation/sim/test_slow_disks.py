@@ -128,3 +128,20 @@ def test_a_leader_commits_with_a_disk_so_slow_that_its_appends_time_out(sync_ms:
         store.make_majority_need_a_slow_disk(sync_ms)
         store.sim.sleep(10)
         assert store.put_count >= puts_min
+
+
+PATIENT = raft_actors.RaftConfig(
+    election_timeout_ms_min=8000, election_timeout_ms_max=12_000, check_quorum_ms=12_000, rpc_deadline_ms=8000
+)
+
+
+@pytest.mark.parametrize(("members", "config"), [(1, None), (3, PATIENT)], ids=["one", "three"])
+def test_a_write_whose_commit_outlasts_each_attempt_succeeds_once(
+    members: int, config: raft_actors.RaftConfig | None
+) -> None:
+    with raft_actors.simulate(members, seed=1, config=config) as sim:
+        counter = sim.connect(timeout_s=30).counter("count")
+        counter.add(1)
+        for member in range(members):
+            sim.faults.slow_disk(member, 3000)
+        assert [counter.add(1) for _ in range(3)] == [2, 3, 4]
