@@ -78,6 +78,7 @@ SINCE_3_0: Final = (  # their base is cb169118
 )
 SINCE_3_1: Final = (  # their base is 446bf3c1
     Row("syncs of 3 s: the longest write, in syncs", "slow-commit", "slowest", 3, 2.01, is_limit=True),
+    Row("a dead leader's late heartbeats: the next put, s", "late-heartbeats", "slowest", 2.5, 1.2, is_limit=True),
 )
 ROWS: Final = (
     *FAR_TAIL,

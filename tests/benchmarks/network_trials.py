@@ -421,6 +421,16 @@ def slow_commit(seed: int, sync_s: float = 3) -> Figures:
         return {"slowest": max(put_s(trial.sim, trial.store, 40) for _ in range(3)) / sync_s}
 
 
+def late_heartbeats(seed: int) -> Figures:
+    """The leader dies while duplicates of its messages are under way, for up to 5 s."""
+    with simulated(seed) as trial:
+        trial.sim.faults.duplicate(0.2, late_ms=(0, 5000))
+        trial.steady(6, ["put"], rate=20)
+        trial.sim.faults.kill("leader", stay_down=True)
+        trial.sim.faults.heal()
+        return {"slowest": put_s(trial.sim, trial.store, 30)}
+
+
 def put_s(sim: raft_actors.Simulation[kv.Client], store: kv.Client, timeout_s: float) -> float:
     """Returns how long one put takes; its timeout if it fails."""
     began_s = sim.now_s
@@ -601,6 +611,7 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "paused-leader": paused_leader,
     "slowed-disks": slowed_disks,
     "slow-commit": slow_commit,
+    "late-heartbeats": late_heartbeats,
     "short-cut": short_cut,
     "collapse-leader": partial(overload, 3, 45, 0, only_leader=True),
     "snapshot-10": partial(lagging_follower, 256, 0.1),

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 LATE_OR_FOREIGN: Final = frozenset(
-    reason.value for reason in (DropReason.OLD_INCARNATION, DropReason.STALE_REPLY, DropReason.NOT_A_VOTER)
+    reason.value
+    for reason in (DropReason.OLD_INCARNATION, DropReason.STALE_REPLY, DropReason.STALE_REQUEST, DropReason.NOT_A_VOTER)
 )
 """The only reasons to drop a correct peer's message: the message is late, or its sender's disk does not count."""
 

@@ -151,7 +151,7 @@ class TestTheElectionTimer:
         assert not some(peer.ask(message, sender=2), RestartElectionTimer)
         assert peer.state.timer_id == timer_id
 
-    @pytest.mark.parametrize("message", [append(2), append(3), RequestVote(term=3, last_entry=EntryId(2, 9))])
+    @pytest.mark.parametrize("message", [append(2, beat=1), append(3), RequestVote(term=3, last_entry=EntryId(2, 9))])
     def test_a_leaders_message_or_a_granted_vote_restarts_the_timer(self, message: Message) -> None:
         peer = follower(log=LOG, term=2)
         effects = peer.ask(message)

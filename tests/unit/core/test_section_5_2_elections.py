@@ -290,7 +290,7 @@ class TestLosing:
         """Even a leader of the candidate's own term."""
         assert callable(make)
         peer = make(follower(log=LOG))
-        effects = peer.ask(append(peer.state.current_term + later, EntryId(1, 2)), sender=2)
+        effects = peer.ask(append(peer.state.current_term + later, EntryId(1, 2), beat=1), sender=2)
         assert (peer.state.role, peer.state.leader_hint) == (Role.FOLLOWER, 2)
         assert some(effects, RoleChanged)[-1].leader == 2
         assert not peer.state.votes

@@ -103,7 +103,7 @@ class TestAsking:
         for _ in range(30):
             pre_candidate(peer)
         assert peer.state.current_term == 1
-        peer.ask(append(1, EntryId(1, 2)))
+        peer.ask(append(1, EntryId(1, 2), beat=1))
         assert peer.state.role is Role.FOLLOWER
 
 
@@ -251,7 +251,7 @@ class TestReportOfADeadLeader:
         """The news was wrong: that costs one election at most, however often it comes."""
         peer = follower(log=LOG)
         peer.end(1, start=1)
-        peer.ask(append(1, EntryId(1, 2)), 1)
+        peer.ask(append(1, EntryId(1, 2), beat=1), 1)
         assert peer.state.leader_hint == 1
         assert peer.end(1, start=1) == []
         assert not reply(peer.ask(ASK, 2), PreVoteReply).vote_granted
@@ -259,7 +259,7 @@ class TestReportOfADeadLeader:
     def test_the_end_of_its_next_process_is_believed(self) -> None:
         peer = follower(log=LOG)
         peer.end(1, start=1)
-        peer.ask(append(1, EntryId(1, 2)), 1, start=2)
+        peer.ask(append(2, EntryId(1, 2)), 1, start=2)
         assert only(peer.end(1, start=2), RestartElectionTimer).rank == 1
 
 
