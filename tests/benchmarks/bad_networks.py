@@ -24,7 +24,7 @@ from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
 
 RAY: Final = "ray"
-ON_RAY: Final = frozenset({RAY, "ray-slow-disks"})
+ON_RAY: Final = frozenset({RAY, "ray-slow-disks", "ray-crash"})
 RATE_MUST: Final = 0.9
 OTHER_MUST: Final = 0.85
 
@@ -79,6 +79,13 @@ SINCE_3_0: Final = (  # their base is cb169118
 SINCE_3_1: Final = (  # their base is 446bf3c1
     Row("syncs of 3 s: the longest write, in syncs", "slow-commit", "slowest", 3, 2.01, is_limit=True),
     Row("a dead leader's late heartbeats: the next put, s", "late-heartbeats", "slowest", 2.5, 1.2, is_limit=True),
+    Row("syncs of 600 ms: a put after the leader's crash, s", "crash-600", "slowest", 10, 5, is_limit=True),
+    Row("the same on Ray", "ray-crash", "slowest", 10, 5, is_limit=True),
+    Row("syncs of 1 s: a put after the leader's crash, s", "crash-1000", "slowest", 20, 8, is_limit=True),
+    Row("the same with five members", "crash-five", "slowest", 20, 8, is_limit=True),
+    Row("the same if only a lagging follower is slow", "crash-one-slow", "slowest", 20, 8, is_limit=True),
+    Row("fast disks: a put after the leader's crash, median, s", "crash-0", "median", 1 / 1.1),
+    Row("the same just after a slow minute", "crash-healed", "median", 1 / 1.1),
 )
 ROWS: Final = (
     *FAR_TAIL,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from random import Random
-from statistics import mean
+from statistics import mean, median
 from typing import Any, Final
 
 import raft_actors
@@ -418,7 +418,7 @@ def slow_commit(seed: int, sync_s: float = 3) -> Figures:
     """A commit takes longer than an attempt may wait. The figure is in syncs; a write fails after 40 s."""
     with simulated(seed, members=1) as trial:
         trial.sim.faults.slow_disk(0, 1000 * sync_s)
-        return {"slowest": max(put_s(trial.sim, trial.store, 40) for _ in range(3)) / sync_s}
+        return {"slowest": max(put_s(lambda: trial.sim.now_s, trial.store, 40) for _ in range(3)) / sync_s}
 
 
 def late_heartbeats(seed: int) -> Figures:
@@ -428,17 +428,51 @@ def late_heartbeats(seed: int) -> Figures:
         trial.steady(6, ["put"], rate=20)
         trial.sim.faults.kill("leader", stay_down=True)
         trial.sim.faults.heal()
-        return {"slowest": put_s(trial.sim, trial.store, 30)}
+        return {"slowest": put_s(lambda: trial.sim.now_s, trial.store, 30)}
 
 
-def put_s(sim: raft_actors.Simulation[kv.Client], store: kv.Client, timeout_s: float) -> float:
+def crashes(
+    sync_ms: float, seed: int, *, members: int = 3, is_one_slow: bool = False, is_healed: bool = False
+) -> Figures:
+    """The leader crashes and stays down, in `POOLED_RUNS` simulations. The figures are the next put's seconds.
+
+    `is_one_slow`: only one follower's disk is slow, and that follower lags. `is_healed`: the disks are fast again,
+    after a slow minute with a failover of its own.
+    """
+    took_s = []
+    for run in range(POOLED_RUNS):
+        with raft_actors.simulate(members, seed=POOLED_RUNS * seed + run) as sim:
+            store = sim.connect()
+            put = partial(put_s, lambda: sim.now_s, store, 60)
+            put()
+            follower = sim.faults.pick("follower")
+            for member in [follower] if is_one_slow else range(members if sync_ms else 0):
+                sim.faults.slow_disk(member, sync_ms)
+            put()
+            if is_healed:
+                sim.faults.kill("leader")
+                sim.sleep(60)
+                sim.faults.heal()
+                put()
+                sim.sleep(1)
+            if is_one_slow:
+                cut = sim.faults.isolate(follower)
+                put()
+            sim.faults.kill("leader", stay_down=True)
+            if is_one_slow:
+                sim.faults.remove(cut)
+            took_s.append(put())
+    return {"slowest": max(took_s), "median": median(took_s)}
+
+
+def put_s(now_s: Callable[[], float], store: kv.Client, timeout_s: float) -> float:
     """Returns how long one put takes; its timeout if it fails."""
-    began_s = sim.now_s
+    began_s = now_s()
     try:
         store.put("key", VALUE, timeout_s=timeout_s)
     except kv.OperationError:
         return timeout_s
-    return sim.now_s - began_s
+    return now_s() - began_s
 
 
 def short_cut(seed: int, cuts_ms: Sequence[int] = range(1_000, 3_001, 100)) -> Figures:
@@ -552,6 +586,23 @@ def slow_disks_on_ray(seconds: float, seed: int) -> Figures:
         return {f"{op} p50": load.latencies()["p50"] for op, load in asyncio.run(work(seconds)).items()}
 
 
+def crash_on_ray(_seconds: float, _seed: int) -> Figures:
+    """`crashes` with syncs of 600 ms, once."""
+    from raft_actors.kv.cli.demo_setup import ray_running
+
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
+        ray_running(None),
+        kv.start("crash", faults=True, data_dir=folder, start_timeout_s=300) as store,
+        faults.connect("crash") as inject,
+    ):
+        for member in range(3):
+            inject.slow_disk(member, 600)
+        store.put("key", VALUE, timeout_s=60)
+        inject.kill("leader", stay_down=True)
+        return {"slowest": put_s(time.monotonic, store, 60)}
+
+
 async def _failover_on_ray(inject: faults.Faults, number: int) -> Load:
     load = Load(time.monotonic, number)
     with ExitStack() as stack:
@@ -612,11 +663,16 @@ TRIALS: Final[dict[str, Callable[..., Figures]]] = {
     "slowed-disks": slowed_disks,
     "slow-commit": slow_commit,
     "late-heartbeats": late_heartbeats,
+    **{f"crash-{sync_ms}": partial(crashes, sync_ms) for sync_ms in (0, 600, 1000)},
+    "crash-five": partial(crashes, 1000, members=5),
+    "crash-one-slow": partial(crashes, 1000, is_one_slow=True),
+    "crash-healed": partial(crashes, 600, is_healed=True),
     "short-cut": short_cut,
     "collapse-leader": partial(overload, 3, 45, 0, only_leader=True),
     "snapshot-10": partial(lagging_follower, 256, 0.1),
     "snapshot-20": partial(lagging_follower, 128, 0.2),
     "ray": on_ray,
+    "ray-crash": crash_on_ray,
     "ray-slow-disks": slow_disks_on_ray,
 }
 

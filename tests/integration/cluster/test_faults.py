@@ -329,6 +329,16 @@ class TestProcesses:
         eventually(lambda: all_running(NAME) and row_of(NAME, victim).pid != pid)
 
     @pytest.mark.slow_cluster
+    def test_disks_slower_than_the_election_timeout_elect_a_leader(self, group_name: str, data_dir: str) -> None:
+        with kv.start(group_name, data_dir=data_dir, faults=True) as store, faults.connect(group_name) as injector:
+            for member in ALL:
+                injector.slow_disk(member, 800)
+            store.put("key", 1, timeout_s=PATIENCE_S)
+            injector.kill("leader", stay_down=True)
+            store.put("key", 2, timeout_s=PATIENCE_S)
+            assert store.get("key", timeout_s=PATIENCE_S) == 2
+
+    @pytest.mark.slow_cluster
     def test_a_member_killed_with_stay_down_runs_only_after_restart(self, injector: Faults, c1: kv.Client) -> None:
         down = others_of_three(leader_of(NAME))[0]
         for _ in range(2):  # the second kill hits the process that waits for the directory

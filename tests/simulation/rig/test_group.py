@@ -201,13 +201,12 @@ class TestLeaders:
         group.deliver_all()
         assert group.role(1) is Role.LEADER
 
-    def test_the_vote_of_an_earlier_term_becoming_durable_elects_nobody(self) -> None:
+    def test_a_candidate_keeps_its_term_until_its_vote_is_durable(self) -> None:
         group = Group(1)
         group.hold_disk(1)
         group.timeout(1)
         group.timeout(1)
-        group.sync(1, count=1)
-        assert (group.role(1), group.state(1).current_term) == (Role.CANDIDATE, 2)
+        assert (group.role(1), group.state(1).current_term) == (Role.CANDIDATE, 1)
         group.sync(1)
         assert group.role(1) is Role.LEADER
 

@@ -17,7 +17,7 @@ from raft_actors.core.events import (
     RequestReceived,
     SnapshotStored,
 )
-from raft_actors.core.messages import Envelope, overtakes_write
+from raft_actors.core.messages import AppendEntriesReply, Envelope, overtakes_write
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId
 from raft_actors.errors import StorageFailed
 from raft_actors.peer.daemons.queues import Job
@@ -173,7 +173,7 @@ class WatchedPeer(AdministeredPeer, TimedPeer):
             if self.log_writer.is_reporting_durable:
                 self.world.count("message held for its write")
             self.world.watch.answers(request, own_last, envelope)
-            if overtakes_write(envelope.message):
+            if isinstance(envelope.message, AppendEntriesReply) and overtakes_write(envelope.message):
                 self.world.watch.overtook(self.log_writer.pending_records, self.engine.capacity.pressure)
 
     def report_hashes(self, to: MemberId, report: HashReport) -> None:

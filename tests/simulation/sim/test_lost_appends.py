@@ -74,6 +74,7 @@ def test_all_followers_get_each_entry_at_once_only_while_calls_are_lost() -> Non
         caller.lose(0.05)
         caller.appends_for_each_put()
         caller.sim.faults.heal()
+        caller.sim.sleep(0.4)  # a follower whose last append was lost gets no entries until a heartbeat finds it
         assert 2 <= caller.appends_for_each_put() < 2.2
         caller.sim.sleep(2)
         assert caller.appends_for_each_put() < 1.4

@@ -145,3 +145,36 @@ def test_a_write_whose_commit_outlasts_each_attempt_succeeds_once(
         for member in range(members):
             sim.faults.slow_disk(member, 3000)
         assert [counter.add(1) for _ in range(3)] == [2, 3, 4]
+
+
+def term_of(sim: raft_actors.Simulation[kv.Client]) -> int:
+    return max(member.engine.state.current_term for member in sim._world.members.values() if member.engine is not None)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("members", "sync_ms"), [(3, 600), (3, 1000), (5, 1000)])
+def test_slow_disks_elect_a_leader(members: int, sync_ms: int, seed: int) -> None:
+    with raft_actors.simulate(members, seed=seed) as sim:
+        store = sim.connect(timeout_s=30)
+        store.put("key", 1)
+        for member in range(members):
+            sim.faults.slow_disk(member, sync_ms)
+        store.put("key", 2)
+        sim.faults.kill("leader", stay_down=True)
+        store.put("key", 3)
+        assert store.get("key") == 3
+
+
+def test_a_fast_candidate_waits_for_a_slow_voter() -> None:
+    """The slow member lags, so only the fast one can win. The vote takes longer than any election timeout."""
+    with raft_actors.simulate(seed=1, config=raft_actors.RaftConfig(check_quorum_ms=4000)) as sim:
+        store = sim.connect(timeout_s=30)
+        store.put("key", 1)
+        slow, term = sim.faults.pick("follower"), term_of(sim)
+        sim.faults.slow_disk(slow, 1500)
+        cut = sim.faults.isolate(slow)
+        store.put("key", 2)
+        sim.faults.kill("leader", stay_down=True)
+        sim.faults.remove(cut)
+        assert store.get("key") == 2
+        assert term_of(sim) == term + 1

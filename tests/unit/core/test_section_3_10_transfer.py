@@ -270,6 +270,7 @@ class TestTheTarget:
     def test_after_a_failed_election_the_target_starts_with_a_pre_vote(self) -> None:
         peer = follower(log=LOG)
         peer.ask(timeout_now())
+        peer.sync()
         effects = peer.wait(5_000).time_out()
         assert peer.state.role is Role.PRE_CANDIDATE
         assert not requests(effects, RequestVote)

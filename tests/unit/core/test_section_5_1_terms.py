@@ -154,7 +154,7 @@ class TestTheElectionTimer:
     @pytest.mark.parametrize("message", [append(2, beat=1), append(3), RequestVote(term=3, last_entry=EntryId(2, 9))])
     def test_a_leaders_message_or_a_granted_vote_restarts_the_timer(self, message: Message) -> None:
         peer = follower(log=LOG, term=2)
-        effects = peer.ask(message)
+        effects = peer.ask(message) + peer.sync()
         assert only(effects, RestartElectionTimer).timer_id == peer.state.timer_id
 
 

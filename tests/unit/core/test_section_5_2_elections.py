@@ -62,7 +62,7 @@ class TestBecomingACandidate:
         effects = peer.answer(grant, 2)
         assert only(effects, Persist).records == (HardState(term=2, voted_for=directory(0)),)
         assert only(effects, RoleChanged).role is Role.CANDIDATE
-        assert only(effects, RestartElectionTimer).timer_id == peer.state.timer_id
+        assert only(peer.sync(), RestartElectionTimer).timer_id == peer.state.timer_id
         asked = requests(effects, RequestVote)
         assert asked == dict.fromkeys((1, 2), RequestVote(term=2, last_entry=EntryId(1, 2)))
 
@@ -111,8 +111,9 @@ class TestCountingVotes:
 
     def test_a_vote_of_an_earlier_term_counts_for_nothing(self) -> None:
         """Candidate of term 1, then of term 2; the late grant is of term 1."""
-        peer = candidate(candidate(restored()))
+        peer = candidate(restored())
         peer.sync()
+        candidate(peer).sync()
         vote(peer, 1, term=1)
         assert (peer.state.current_term, peer.state.role) == (2, Role.CANDIDATE)
 
@@ -213,7 +214,7 @@ class TestGivingAVote:
         writes = some(effects, Persist)
         assert writes[-1].records == (HardState(term=2, voted_for=directory(1)),)
         assert only(effects, SendReply).after == writes[-1].seq
-        assert only(effects, RestartElectionTimer)
+        assert only(peer.sync(), RestartElectionTimer)
 
     def test_a_second_candidate_is_rejected(self) -> None:
         peer = follower(log=LOG)

@@ -117,12 +117,16 @@ class TestAnswering:
     def test_a_pre_vote_is_granted_even_after_voting_for_another_member(self) -> None:
         peer = follower(log=LOG).wait(STICKY_MS)
         peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 1)
+        peer.sync()
+        peer.wait(STICKY_MS)
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
     @pytest.mark.parametrize("make", [pre_candidate, candidate], ids=["pre-candidate", "candidate"])
     def test_a_campaigning_member_grants_pre_votes(self, make: type) -> None:
         peer = make(follower(log=LOG))
+        peer.sync()
+        peer.wait(STICKY_MS)
         ask = PreVote(term=peer.state.current_term, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
@@ -152,14 +156,14 @@ class TestStickiness:
     def test_only_messages_of_the_own_term_count_as_hearing(self) -> None:
         """A leader of an earlier term is a leader no more."""
         peer = follower(log=LOG).wait(STICKY_MS)
-        peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 2)
-        peer.ask(append(1, EntryId(1, 2)), 1)
+        peer.ask(RequestVote(term=2, last_entry=EntryId(1, 1)), 2)  # raises the term, and gets no vote
+        peer.ask(append(1, EntryId(1, 2), beat=1), 1)
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
     def test_stickiness_ends_when_the_leader_is_deposed(self) -> None:
         peer = follower(log=LOG)
-        peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 2)
+        peer.ask(RequestVote(term=2, last_entry=EntryId(1, 1)), 2)  # raises the term, and gets no vote
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
