@@ -86,6 +86,8 @@ SINCE_3_1: Final = (  # their base is 446bf3c1
     Row("the same if only a lagging follower is slow", "crash-one-slow", "slowest", 20, 8, is_limit=True),
     Row("fast disks: a put after the leader's crash, median, s", "crash-0", "median", 1 / 1.1),
     Row("the same just after a slow minute", "crash-healed", "median", 1 / 1.1),
+    Row("a follower 100 ms away, and a small log: snapshots fetched", "far-follower", "most", 2, 1, is_limit=True),
+    Row("the same at 250 ms, if the log is idle between bursts", "far-follower-bursts", "most", 2, 1, is_limit=True),
 )
 ROWS: Final = (
     *FAR_TAIL,
@@ -195,7 +197,7 @@ def target_rows(results: Results) -> list[dict[str, str]]:
             continue
         if row.figure not in measured[0][HERE][0]:  # a published run may be older than the row
             continue
-        combine = sum if row.figure.endswith("failed") else max if row.figure == "slowest" else median
+        combine = sum if row.figure.endswith("failed") else max if row.figure in ("slowest", "most") else median
         values = {
             label: combine(turn[row.figure] for each in measured for turn in each[label]) for label in measured[0]
         }
