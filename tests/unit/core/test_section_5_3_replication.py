@@ -265,6 +265,20 @@ class TestAnswers:
         )
         assert progress_of(peer, 1).probing
 
+    def test_a_rejection_of_an_append_that_was_sent_again_sends_nothing(self) -> None:
+        """A gap makes the member reject each append after it. The first rejection resends them all."""
+        peer = steady_state_leader()
+        appends = []
+        for _ in range(3):
+            peer.propose()
+            appends.append(peer.newest(1))
+        first, second, third = appends
+        assert some(peer.rejected(1, GENESIS_ID, second), SendRequest)
+        peer.accepted(1, first)  # it was only late; this ends the probe
+        assert (progress_of(peer, 1).probing, progress_of(peer, 1).next_index) == (False, 4)
+        assert peer.rejected(1, GENESIS_ID, third) == []
+        assert (progress_of(peer, 1).probing, progress_of(peer, 1).next_index) == (False, 4)
+
     def test_a_rejection_of_an_outdated_probe_sends_nothing(self) -> None:
         """Answering each rejection with the same message again would never end."""
         peer = leader(log=log_of(1, 1, 2, 2))
