@@ -885,6 +885,52 @@ class TestAServersLimitOnWatchCalls:
         assert len(confirmations) == 3
 
 
+class TestRepeatsAtAServer:
+    """One process watches "a" at a server that has a slot for one call."""
+
+    @pytest.fixture(autouse=True)
+    def _server(self) -> None:
+        self.machine = KVMachine(Limits())
+        self.confirmations: list[Any] = []
+        self.watchers = change_log.Watchers(self.machine.watched, self.confirmations.append, 1)
+        self.put("other")
+
+    def put(self, key: str) -> None:
+        self.machine.apply(1, encode_put(key, encode(0, value_bytes_max=100), limits=Limits()))
+        self.watchers.applied()
+
+    def watch(self, number: int, now_ms: int = 0, *, is_fresh: bool = False) -> list[Any]:
+        """Returns a list that gets the answer. Only the first call lists the topic."""
+        answers: list[Any] = []
+        call = watch_messages.WatchCall(bytes(16), number, number - 1, is_fresh, (1,), (b"=a",) * (number == 1), ())
+        data = watch_messages.encode_call(call)
+        self.watchers.watch(data, now_ms, lambda answer: answers.append(watch_messages.decode_answer(answer)))
+        return answers
+
+    @pytest.mark.parametrize("is_fresh", [False, True])
+    def test_a_repeat_takes_no_slot_and_does_not_prolong_the_wait(self, is_fresh: bool) -> None:
+        first = self.watch(1, is_fresh=is_fresh)
+        assert (self.watch(1, 1_900, is_fresh=is_fresh), first) == ([watch_messages.Held(1)], [])
+        self.watchers.expire(2_000)
+        (confirmed,) = self.confirmations
+        confirmed(True)
+        assert first == [watch_messages.News(1, [], has_more=False)]
+
+    def test_a_repeat_of_an_answered_call_gets_the_same_news(self) -> None:
+        self.watch(1)
+        second = self.watch(2)
+        self.put("a")
+        assert len(second[0].changes) == 1
+        assert self.watch(2) == second
+
+    def test_a_delayed_request_does_not_end_a_later_call(self) -> None:
+        self.watch(1)
+        second = self.watch(2)
+        assert (self.watch(1), second) == ([watch_messages.WatchRejection.BUSY], [])
+        self.put("a")
+        assert len(second[0].changes) == 1
+
+
 class TestIdleCalls:
     """Three calls for a quiet prefix arrive at 0, 900 and 1,000 ms. The first has just asked for a confirmation."""
 
