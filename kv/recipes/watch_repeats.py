@@ -42,6 +42,10 @@ class WatchRepeats:
         """An open request with a lower number seems lost, because a later one has ended."""
         self._began_ms = self._sent_ms = self._size_bytes = self._repeat_count = 0
         """The current call: when its first and its latest request left, their size, and its repeats so far."""
+        self._maybe_held: set[int] = set()
+        """The requests of the current call that have not ended."""
+        self._held_below = 0
+        """The latest request that was answered with `Held`."""
         self._is_held = False
         """Whether the server seems to hold the call. If not, an answer is due."""
         self._silent_count = 0
@@ -60,7 +64,7 @@ class WatchRepeats:
         if not self._was_idle:
             self._quiet_from_ms = now_ms
         self._began_ms, self._size_bytes, self._repeat_count = now_ms, size_bytes, 0
-        self._is_held, self._was_idle = is_held, False
+        self._is_held, self._was_idle, self._maybe_held = is_held, False, set()
         return self._add(_Request(now_ms, is_held))
 
     def repeat(self, now_ms: int, *, may_wait: bool) -> int:
@@ -73,6 +77,7 @@ class WatchRepeats:
     def _add(self, request: _Request) -> int:
         self._number += 1
         self._sent_ms, self._open[self._number] = request.sent_ms, request
+        self._maybe_held.add(self._number)
         self._open.pop(self._number - LOSS_REMEMBERED, None)
         return self._number
 
@@ -80,12 +85,13 @@ class WatchRepeats:
         """Records the answer to a request. `is_awaited`: whether the hub still waits for that request's call."""
         if (request := self._open.pop(number, None)) is None:
             return
+        self._maybe_held.discard(number)
         self._silent_count = 0
         if isinstance(answer, Held) or not request.may_wait:
             self._round_trips.add(now_ms - request.sent_ms, now_ms)
             self._slowest.add(now_ms - request.sent_ms, now_ms)
         if isinstance(answer, Held):
-            self._watcher_count = answer.watcher_count
+            self._watcher_count, self._held_below = answer.watcher_count, max(self._held_below, number)
             self._is_held |= is_awaited
             return
         self._overtaken_below = max(self._overtaken_below, number)
@@ -93,6 +99,18 @@ class WatchRepeats:
             self._was_idle = not answer.changes and now_ms - self._began_ms >= HOLD_MS
             if request.may_wait:
                 self._longest_hold.add(now_ms - request.sent_ms, now_ms)
+
+    def failed(self, number: int) -> bool:
+        """Records that a request of the current call has failed. Returns whether that counts against the member.
+
+        A lost request fails in the end. So a failure does not count if the member has answered a later repeat with
+        `Held`, and another request may be the one that it holds.
+        """
+        self._maybe_held.discard(number)
+        if number > self._held_below or min(self._maybe_held, default=self._held_below) >= self._held_below:
+            return True
+        self._overtaken_below = max(self._overtaken_below, number + 1)
+        return False
 
     def forget_open(self) -> None:
         """The hub leaves its member. An outage of that member says nothing about loss."""

@@ -92,6 +92,19 @@ def test_a_loss_after_a_long_quiet_wait_is_cheap_once_a_loss_was_seen(sim: Simul
     assert max(delays_s[1:]) < 0.3
 
 
+def test_an_idle_waiter_stays_at_a_member_that_answers_its_repeats() -> None:
+    """Each lost request fails a few seconds later. A move to another member would forget the loss."""
+    with raft_actors.simulate(seed=1) as sim:
+        store = sim.connect()
+        with store.watch("key") as changes:
+            hub = changes._subscription.inbox.hub
+            position = hub._member_position
+            lose_watch_calls(sim, "reply", lambda: store.put("key", 1))
+            sim.faults.drop(request=0.1, method="watch")
+            sim.sleep(20)
+            assert hub._member_position == position
+
+
 def test_repeats_deliver_each_change_once_and_in_order(sim: Simulation[kv.Client]) -> None:
     store, other = sim.connect(), sim.connect()
     with store.watch("key") as changes:

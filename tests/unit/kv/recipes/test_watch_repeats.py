@@ -84,6 +84,13 @@ def test_a_missing_answer_stops_counting_as_a_loss(rig: Rig, ending: str) -> Non
     assert rig.waits_ms(Held(1))[0] == FIRST_LOSS_MS
 
 
+def test_a_failure_counts_against_the_member_unless_it_may_hold_another_request(rig: Rig) -> None:
+    first, second = rig.begin(), rig.repeat()
+    rig.answer(rig.repeat(), Held(1))
+    unanswered = rig.repeat()
+    assert [rig.repeats.failed(each) for each in (unanswered, first, second)] == [True, False, True]
+
+
 def test_a_crowd_shares_the_repeats(rig: Rig) -> None:
     rig.lose_an_answer()
     assert set(rig.waits_ms(Held(300))[1:]) == {300 * CROWD_MS}
