@@ -1,4 +1,5 @@
-"""Compares the client of two trees under loss, distance and overload, with the trials of network_trials.py.
+"""Compares the client of two trees under loss, distance and overload, with the trials of network_trials.py and
+wait_trials.py.
 
 A simulated trial has the same result on every machine. The trial "ray" repeats some of them on Ray, to check that
 they point in the same direction there.
@@ -17,14 +18,15 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-from tests.benchmarks import network_trials
+from tests.benchmarks import network_trials, wait_trials
 from tests.benchmarks.against import BASE, HERE, commit_of, reached
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import Results, Run, Size, conditions
 
 RAY: Final = "ray"
-ON_RAY: Final = frozenset({RAY, "ray-slow-disks", "ray-crash"})
+TRIALS: Final = network_trials.TRIALS | wait_trials.TRIALS
+ON_RAY: Final = frozenset({RAY, "ray-lock", "ray-slow-disks", "ray-crash"})
 RATE_MUST: Final = 0.9
 OTHER_MUST: Final = 0.85
 
@@ -89,6 +91,28 @@ SINCE_3_1: Final = (  # their base is 446bf3c1
     Row("a follower 100 ms away, and a small log: snapshots fetched", "far-follower", "most", 2, 1, is_limit=True),
     Row("the same at 250 ms, if the log is idle between bursts", "far-follower-bursts", "most", 2, 1, is_limit=True),
 )
+WAITS: Final = (  # their base is 446bf3c1
+    *(
+        Row(f"time at 5 % loss over time without loss: {what}", trial, "slowdown", must, aim, is_limit=True)
+        for what, trial, must, aim in (
+            ("six workers and a lock", "waits-lock", 4, 2),
+            ("the lock on Ray", "ray-lock", 4, 2),
+            ("the lock with `aio`", "waits-async-lock", 4, 2),
+            ("two workers that answer each other through queues", "waits-queues", 4, 1.5),
+            ("a semaphore", "waits-semaphore", 4, 2),
+            ("an election", "waits-election", 4, 2),
+            ("a barrier", "waits-barrier", 8, 4),
+            ("`wait_for`", "waits-wait-for", 4, 2),
+            ("a watch", "waits-watch", 4, 2),
+            ("a watch with `aio`", "waits-async-watch", 4, 2),
+        )
+    ),
+    Row("a busy lock without loss: calls", "waits-lock", "calls", 1 / 1.25),
+    Row("the same if each holder works for 100 ms", "waits-long-holds", "calls", 1 / 1.25),
+    Row("an idle waiter: calls in a minute", "waits-idle", "calls", 1 / 1.25),
+    Row("the same at 5 % loss, where it polls: at most 5 a second", "waits-idle-loss", "calls", 300, 0, is_limit=True),
+    Row("5 % loss, a change every 3 to 7 s: mean of the longest tenth of delays, ms", "waits-rare-changes", "delay"),
+)
 ROWS: Final = (
     *FAR_TAIL,
     Row("failed operations of those rows, in all seeds", " ".join(row.trial for row in FAR_TAIL), "failed"),
@@ -145,6 +169,7 @@ ROWS: Final = (
     Row("a leader that pauses for 3 s after a time of loss: calls", "paused-leader", "calls"),
     *SINCE_3_0,
     *SINCE_3_1,
+    *WAITS,
     Row("a follower fetches 256 MiB under 10 % loss: the slowest seed, s", "snapshot-10", "slowest"),
     Row("the same for 128 MiB under 20 % loss", "snapshot-20", "slowest"),
     Row("on Ray, 5 % loss: p99, ms", RAY, "0.05 p99"),
@@ -182,8 +207,9 @@ def run_bad_networks(
     return Run(results, " ".join(sentences))
 
 
-def _in_tree(tree: Path, *arguments: object) -> Turn:
-    command = [sys.executable, "-P", network_trials.__file__, *map(str, arguments)]
+def _in_tree(tree: Path, trial: str, *arguments: object) -> Turn:
+    script = wait_trials if trial in wait_trials.TRIALS else network_trials
+    command = [sys.executable, "-P", str(script.__file__), trial, *map(str, arguments)]
     printed = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, text=True)
     figures: Turn = json.loads(next(line[1:] for line in printed.splitlines() if line.startswith("= ")))
     return figures
