@@ -5,19 +5,24 @@ with the news whose answer was lost, or with `Held`. Only if the first request w
 
 The rule is that of all quick repeats (`repeat_wait_ms`). Without a recent loss, a call must be slower than all recent
 ones of its sort, so a healthy network carries few repeats. After a loss, a few round trips are enough, and a held call
-is repeated less often the longer the hub has had no news.
+is repeated less often the longer the hub has had no news. The budget is the same too: in a crowd, only a process that
+has seen a loss repeats anything, because the repeats of all would swamp a server that has just become overloaded.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 from raft_actors.client.route import FIRST_LOSS_MS, LOSS_REMEMBERED, REPEATS_MAX, RecentPeak, repeat_wait_ms
+from raft_actors.client.sender import GroupClient
 from raft_actors.kv.protocol.watch import HOLD_MS, Held, News, WatchAnswer
 from raft_actors.network.slots import BYTES_PER_MS, RecentTimes
 
+OVERDUE_MS: Final = 250
+"""A held call is repeated this long after even an idle store must have answered."""
 QUIET_SHARE: Final = 4
-QUIET_WAIT_MS_MAX: Final = 250
+QUIET_WAIT_MS_MAX: Final = (HOLD_MS + OVERDUE_MS) // 2
 """After a loss, a held call is repeated after a quarter of the time without news, but at least this often."""
 CROWD_MS: Final = 4
 """The watchers of one server together send it at most one repeat in this time. More could swamp it."""
@@ -40,6 +45,8 @@ class WatchRepeats:
         """The number of the latest request."""
         self._overtaken_below = 0
         """An open request with a lower number seems lost, because a later one has ended."""
+        self._failed_until = 0
+        """Up to this request, a recent failure allows repeats even in a crowd. It may have been a loss."""
         self._began_ms = self._sent_ms = self._size_bytes = self._repeat_count = 0
         """The current call: when its first and its latest request left, their size, and its repeats so far."""
         self._maybe_held: set[int] = set()
@@ -107,6 +114,7 @@ class WatchRepeats:
         `Held`, and another request may be the one that it holds.
         """
         self._maybe_held.discard(number)
+        self._failed_until = number + LOSS_REMEMBERED
         if number > self._held_below or min(self._maybe_held, default=self._held_below) >= self._held_below:
             return True
         self._overtaken_below = max(self._overtaken_below, number + 1)
@@ -116,10 +124,12 @@ class WatchRepeats:
         """The hub leaves its member. An outage of that member says nothing about loss."""
         self._open.clear()
 
-    @property
-    def due_ms(self) -> int:
-        """When the current call is repeated."""
+    def due_ms(self, client: GroupClient) -> float:
+        """Returns when the current call is repeated; infinity if the budget is spent."""
         expects_loss = next(iter(self._open), self._overtaken_below) < self._overtaken_below
+        may_lose = expects_loss or self._number < self._failed_until
+        if self._silent_count >= client.repeat_budget(self._watcher_count, expects_loss=may_lose):
+            return math.inf
         usual_ms = self._round_trips.median_ms if self._round_trips else FIRST_LOSS_MS // 2
         wait_ms = repeat_wait_ms(usual_ms, self._slowest.value, expects_loss=expects_loss)
         wait_ms = max(wait_ms, self._watcher_count * CROWD_MS) + self._size_bytes // BYTES_PER_MS
@@ -131,5 +141,5 @@ class WatchRepeats:
         else:
             held_ms = repeat_wait_ms(usual_ms, self._longest_hold.value, expects_loss=False) << self._repeat_count
         if (left_ms := self._began_ms + HOLD_MS - self._sent_ms) > 0:  # even an idle store answers then
-            held_ms = min(held_ms, left_ms + max(wait_ms, QUIET_WAIT_MS_MAX))
+            held_ms = min(held_ms, left_ms + max(wait_ms, OVERDUE_MS))
         return self._sent_ms + max(wait_ms, held_ms)

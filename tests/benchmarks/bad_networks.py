@@ -110,7 +110,7 @@ WAITS: Final = (  # their base is 446bf3c1
     Row("a busy lock without loss: calls", "waits-lock", "calls", 1 / 1.25),
     Row("the same if each holder works for 100 ms", "waits-long-holds", "calls", 1 / 1.25),
     Row("an idle waiter: calls in a minute", "waits-idle", "calls", 1 / 1.25),
-    Row("the same at 5 % loss, where it polls: at most 5 a second", "waits-idle-loss", "calls", 300, 0, is_limit=True),
+    Row("the same at 5 % loss, where it polls: at most 2 a second", "waits-idle-loss", "calls", 120, 60, is_limit=True),
     Row("5 % loss, a change every 3 to 7 s: mean of the longest tenth of delays, ms", "waits-rare-changes", "delay"),
 )
 ROWS: Final = (

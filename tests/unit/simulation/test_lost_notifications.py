@@ -9,6 +9,8 @@ import pytest
 
 import raft_actors
 from raft_actors import Simulation, kv
+from raft_actors.client.route import SPARE_REPEATS
+from tests.benchmarks.wait_trials import client_calls
 
 
 @pytest.fixture
@@ -79,7 +81,7 @@ def test_a_waiter_soon_learns_of_its_turn(sim: Simulation[kv.Client], name: str,
     assert sim.now_s - began_s < 0.5
 
 
-def test_a_loss_after_a_long_quiet_wait_is_cheap_once_a_loss_was_seen(sim: Simulation[kv.Client]) -> None:
+def test_a_loss_after_a_long_quiet_wait_is_cheaper_once_a_loss_was_seen(sim: Simulation[kv.Client]) -> None:
     store, other, delays_s = sim.connect(), sim.connect(), []
     with store.watch("key") as changes:
         for number in range(3):
@@ -89,7 +91,20 @@ def test_a_loss_after_a_long_quiet_wait_is_cheap_once_a_loss_was_seen(sim: Simul
             assert next(changes).value == number + 1
             delays_s.append(sim.now_s - began_s)
     assert delays_s[0] < 2.3
-    assert max(delays_s[1:]) < 0.3
+    assert max(delays_s[1:]) < 1.2
+
+
+def test_a_crowd_of_waiters_adds_no_calls_to_a_server_that_turns_slow(sim: Simulation[kv.Client]) -> None:
+    stores = [sim.connect() for _ in range(SPARE_REPEATS + 1)]
+    for store in stores:
+        store.put("other", 1)
+    for store in stores:
+        sim.spawn(store.aio.wait_for("key"))
+    sim.sleep(1)
+    sim.faults.delay((1000, 1000), method="watch")
+    calls = client_calls(sim)
+    sim.sleep(2.5)  # each held call ends once
+    assert calls.count("watch") <= len(stores)
 
 
 def test_an_idle_waiter_stays_at_a_member_that_answers_its_repeats() -> None:
