@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from raft_actors.archive.bucket import Listed
+from raft_actors.common.checks import expanded_path
 from raft_actors.common.system import sync
 from raft_actors.errors import BucketError, BucketForbidden, BucketFull, BucketUnreachable, BucketUnsupported
 
@@ -40,7 +41,7 @@ class Folder:
     """The blocking calls of a folder bucket. As in a data directory, only the Unix owner can access the files."""
 
     def __init__(self, path: str, *, must_exist: bool, is_read_only: bool = False) -> None:
-        self.uri = os.path.expanduser(os.path.expandvars(path))
+        self.uri = expanded_path(path)
         if "$" in self.uri or not os.path.isabs(self.uri):
             raise BucketError(
                 f"the folder {path} does not expand to an absolute path on this node: set the environment variables "

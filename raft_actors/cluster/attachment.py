@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterable
 
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.common.checks import expanded_path
 from raft_actors.core.types import GENESIS_ID, EntryId
 from raft_actors.errors import ConfigError
 
@@ -19,7 +20,7 @@ def would_detach(options: GroupOptions, archive: str | None) -> bool:
     """Whether a start with these options would leave `archive`, although its caller has not asked for that."""
     if archive is None or options.detach:
         return False
-    return options.archive is None or _expanded(options.archive.uri(options.group)) != _expanded(archive)
+    return options.archive is None or _normalized(options.archive.uri(options.group)) != _normalized(archive)
 
 
 def require_same_archive(options: GroupOptions, directories: Iterable[tuple[EntryId | None, str | None]]) -> None:
@@ -45,5 +46,5 @@ def require_same_archive(options: GroupOptions, directories: Iterable[tuple[Entr
         )
 
 
-def _expanded(path: str) -> str:
-    return os.path.normpath(os.path.expanduser(os.path.expandvars(path)))
+def _normalized(path: str) -> str:
+    return os.path.normpath(expanded_path(path))

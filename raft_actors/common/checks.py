@@ -25,6 +25,7 @@ import ast
 import functools
 import inspect
 import math
+import os
 import re
 from collections.abc import Callable, Iterable
 from types import NoneType
@@ -106,6 +107,11 @@ def each(check: Check) -> Check:
 def is_uri(text: str) -> bool:
     """Whether the text begins with a scheme, known or not."""
     return _SCHEME.match(text) is not None
+
+
+def expanded_path(path: str) -> str:
+    """Expands this process's `$VARIABLES` in the path, and then its `~`."""
+    return os.path.expanduser(os.path.expandvars(path))
 
 
 def reject_uri(name: str, path: object) -> None:

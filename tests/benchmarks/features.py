@@ -309,7 +309,9 @@ def _seconds(feature: Feature, interface: str, size: Size, is_floor: bool, netwo
         for _ in range(WARM_UP_PUTS if loss else 1):
             store.put("flag", 0)
         began_s.append(time.monotonic())
+        deadline_s = time.monotonic() + 600  # virtual seconds
         while len(began_s) < count:
+            assert time.monotonic() < deadline_s, "another worker has not finished its warm-up"
             time.sleep(0.005)
         _call(step, caller, rounds)
         return time.monotonic()

@@ -39,7 +39,7 @@ def lock(store: kv.Client, _: int, work_s: float = 0) -> None:
         with store.lock("x"):
             store.counter("n").add(1)
             if work_s:
-                time.sleep(work_s)
+                time.sleep(work_s)  # the work under the lock, in virtual time
 
 
 def async_lock(store: kv.Client, _: int) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.world import REPOSITORY
+from tests.support.mounts import require_mount_namespace
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.timeout(300)]
 
@@ -22,8 +22,7 @@ def test_status_names_the_loss_until_the_members_have_written_it_again(
     tmp_path: Path, pattern: str, members: int
 ) -> None:
     mounted = ["unshare", "-rm", "sh", "-c", MOUNT, str(tmp_path)]
-    if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user may not create a mount namespace")
+    require_mount_namespace(mounted)
     command = [*mounted, sys.executable, "-m", "tests.support.cluster.full_disk", str(tmp_path), pattern, str(members)]
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)

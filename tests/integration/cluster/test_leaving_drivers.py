@@ -32,7 +32,7 @@ CONFIG = kv.Config(raft=FAST)
 NEVER = kv.ArchiveConfig(upload_every_s=3600)
 UNFLUSHED = "the archive may lack the last writes"
 SLOW = pytest.mark.slow_cluster
-TERMINATE = "os.kill(os.getpid(), signal.SIGTERM); time.sleep(100)"
+TERMINATE = "os.kill(os.getpid(), signal.SIGTERM); time.sleep(100)"  # the signal ends the sleep
 PRELUDE = """
 import os, signal, sys, time, ray, raft_actors
 from raft_actors import kv

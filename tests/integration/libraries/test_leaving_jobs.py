@@ -23,7 +23,7 @@ archive = kv.ArchiveConfig(upload_every_s=3600)
 store = kv.start("x", members=1, storage_path=sys.argv[1], archive=archive, start_timeout_s=400)
 store.put("a", 1, timeout_s=60)
 pathlib.Path(sys.argv[2]).touch()
-time.sleep(1000)
+time.sleep(1000)  # the job is stopped here
 """
 ON_RAY_CLIENT = """
 ray.init(sys.argv[1])

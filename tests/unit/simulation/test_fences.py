@@ -30,7 +30,7 @@ def test_a_stalled_holder_does_not_overwrite_its_successor_and_the_run_checks(si
         store = kv.connect("any")
         with store.lock("x"), store.lock("y", ttl_s=60) if is_nested else nullcontext():
             store.put("a", "early")
-            time.sleep(1)
+            time.sleep(1)  # virtual time: the task is paused here
             store.put("a", "late")
 
     holder, successor = sim.task(stall), sim.connect()

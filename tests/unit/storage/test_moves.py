@@ -19,6 +19,7 @@ from raft_actors.storage import wal
 from raft_actors.storage.inspection import delete_directory, inspect_directory
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.world import REPOSITORY
+from tests.support.mounts import require_mount_namespace
 from tests.support.storage.logs import GROUP, MEMBER, append, command, meta, take_snapshot
 from tests.support.storage.running_logs import (
     HookedFiles,
@@ -255,8 +256,7 @@ print(loss_of(storage), os.listdir(point))
 @pytest.mark.long
 @pytest.mark.parametrize("is_same_device", [False, True])
 def test_nothing_is_written_below_a_lazily_unmounted_disk(tmp_path: Path, is_same_device: bool) -> None:
-    if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
-        pytest.skip("this user may not create a mount namespace")
+    require_mount_namespace(["unshare", "-rm"])
     for name in ("point", "disk"):
         (tmp_path / name).mkdir()
     source = ["--bind", tmp_path / "disk"] if is_same_device else ["-t", "tmpfs", "none"]
