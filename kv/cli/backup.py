@@ -42,6 +42,7 @@ from raft_actors.kv.cli.start_options import (
     start_options,
     unsafe_data_dir_option,
 )
+from raft_actors.network.names import shell_command, with_group
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.backup import Backup
@@ -52,7 +53,7 @@ MEMBER_COLUMNS: Final = ("id", "node", "state", "role", "term", "leader", "commi
 WITHOUT_FORCE: Final = (
     "--from creates a new cluster from one member's data. Acknowledged writes that only the other members hold will "
     "be lost, and those members can never rejoin. If a majority of the members is permanently lost, add "
-    "--force-new-cluster to confirm. If a majority still works, use `raft-kv member replace` instead."
+    f"--force-new-cluster to confirm. If a majority still works, use {shell_command(None, 'member replace')} instead."
 )
 
 
@@ -253,10 +254,10 @@ def recover(common: Common, member: int | None, from_archive: bool, yes: bool, *
     if from_archive and any(value for name, value in options.items() if name != "force_new_cluster"):
         raise click.UsageError(
             "--from-archive reuses the options of the running store, so leave out the other options. If no part of "
-            "the store is running, restore it with `raft-kv start --storage-path URI` instead."
+            f"the store is running, restore it with {shell_command(common.name, 'start --storage-path URI')} instead."
         )
     if not from_archive and not options["force_new_cluster"]:
-        raise click.ClickException(WITHOUT_FORCE)
+        raise click.ClickException(with_group(WITHOUT_FORCE, common.name))
     with common.connected(), unlogged(STARTED):
         if member is None:
             _recover_from_archive(common, yes)

@@ -59,7 +59,7 @@ from raft_actors.kv.cli.plugins import DemoOutcome, plugins
 from raft_actors.kv.cli.progress import unlogged
 from raft_actors.kv.cli.top import live_screen, screen
 from raft_actors.network.actors import find_actor
-from raft_actors.network.names import recorder_name
+from raft_actors.network.names import recorder_name, shell_words
 from raft_actors.recording.schema import SETUP_CLIENT
 
 # -- the live display -------------------------------------------------------------------------------------------------
@@ -349,7 +349,7 @@ def describe_run(path: str, report: Path) -> tuple[list[str], bool]:
         verdict = analysis.check_run(run, time_budget_s=CHECK_S)
         analysis.write_report(run, verdict, report)
     except ImportError as missing:
-        return [f"{missing} Then run: raft-analysis report {path}"], True
+        return [f"{missing} Then run: {shell_words('raft-analysis', 'report', path)}"], True
     latencies = analysis.summary(run, "fault", include_failed=True)
     lines = ["", "Latency for each fault", wording.table(latencies[list(LATENCY_COLUMNS)])]
     lines += _disturbance_lines(run, latencies.dropna(subset="warning")["fault"].tolist())

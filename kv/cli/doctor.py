@@ -56,7 +56,7 @@ from raft_actors.kv.cli.plugins import Plugin, plugins
 from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source
 from raft_actors.kv.lifecycle import runs_own_class
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
-from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
+from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command, shell_words
 from raft_actors.network.ray_internals import ABILITIES
 from raft_actors.protocol.rejections import HUNG_CALL_ADVICE
 from raft_actors.storage.inspection import member_path
@@ -384,7 +384,7 @@ def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -
 
     `searched` says whether the member's data directory would have been found if it exists.
     """
-    problems, restart = [], shell_command(group, f"restart-member {row['member']}")
+    problems, restart = [], shell_command(group, "restart-member", row["member"])
     if row["state"] == "unreachable":
         where = f" on node {row['node']}" if row["node"] else ""
         return [f"member {row['member']}: its peer{where} is unreachable: {row['error']}"]
@@ -396,7 +396,7 @@ def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -
         problems.append(
             "its data directory was not found on any node; if the directory was moved, put it back; if it was "
             "deleted, and the other members are a majority, run "
-            + shell_command(group, f"member replace {row['member']}")
+            + shell_command(group, "member replace", row["member"])
         )
     cure = f"check the load on its node, or run {restart}"
     if row["peer_ms"] is None:
@@ -487,5 +487,5 @@ def security_risks(environment: Mapping[str, str], home: Path) -> list[str]:
         ]
     source = token_source(environment, home)
     if isinstance(source, Path) and stat.S_IMODE(source.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
-        return [f"other users can read or write Ray's token file; run `chmod 600 {source}`"]
+        return [f"other users can read or write Ray's token file; run `{shell_words('chmod', 600, source)}`"]
     return []

@@ -37,6 +37,7 @@ from raft_actors.kv.protocol.names import NameKind, check_settings
 from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
+from raft_actors.network.names import shell_command
 from raft_actors.recording.schema import DURABLE_KEYS
 
 if TYPE_CHECKING:
@@ -551,7 +552,7 @@ def dump_lines(store: SavedStore) -> Iterator[str]:
         except ValueUnreadable as broken:
             raise ValueUnreadable(
                 f"the export stopped, because the value of key {key!r} cannot be decoded: {broken}. To export the "
-                "other keys, delete this key with `raft-kv delete`"
+                f"other keys, delete this key with {shell_command(store.name, 'delete --', key)}"
             ) from broken
         yield f"{json_text({**_identifying_fields(key), 'version': found.version, 'value': to_json_types(value)})}\n"
     yield f"{json_text(END)}\n"

@@ -21,16 +21,22 @@ from raft_actors.analysis.exit_codes import Questions
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.command_list import SECTIONS, ListedCommands
 from raft_actors.kv.cli.options import (
+    Common,
     first_line,
     root_options,
 )
 from raft_actors.kv.errors import PickleForbidden
+from raft_actors.network.names import shell_command, with_group
 
 
 def _ray_errors() -> tuple[type[Exception], ...]:
     """Returns the base class of Ray's errors. A command that has not imported Ray cannot raise one."""
     exceptions = sys.modules.get("ray.exceptions")
     return () if exceptions is None else (exceptions.RayError,)
+
+
+def _name(context: click.Context) -> str:
+    return Common(**context.ensure_object(dict)).name
 
 
 class _Commands(click.Group):
@@ -46,10 +52,11 @@ class _Commands(click.Group):
             )
             raise click.ClickException(sentence) from rejection
         except RaftActorsError as rejection:
-            raise click.ClickException(str(rejection)) from rejection
+            raise click.ClickException(with_group(str(rejection), _name(ctx))) from rejection
         except _ray_errors() as failure:
             raise click.ClickException(
-                f"A call to Ray failed: {first_line(failure)}. Run `raft-kv doctor` to check the cluster."
+                f"A call to Ray failed: {first_line(failure)}. Run {shell_command(_name(ctx), 'doctor')} to check the "
+                "cluster."
             ) from failure
 
 

@@ -28,7 +28,7 @@ from raft_actors.errors import HeadUnreachable
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import SILENCE_S_MIN
-from raft_actors.network.names import NAMESPACE
+from raft_actors.network.names import NAMESPACE, shell_words
 
 PROBE_S: Final = 5.0
 """Seconds that a Ray head may take to accept a connection, and again to send its first frame."""
@@ -218,7 +218,8 @@ def _require_access(address: str, label: str, probe_s: float, *, init_sends_toke
     if not any(map(_is_here, nodes)):
         click.echo(
             f"This machine does not appear to be a node of the Ray cluster at {label}, and raft-kv must run on a "
-            f"node. Add this machine with `ray start --address={address}`. Ray will look for a local node for a "
+            f"node. Add this machine with `{shell_words('ray', 'start', '--address=' + address)}`. "
+            "Ray will look for a local node for a "
             "minute.",
             err=True,
         )

@@ -277,7 +277,8 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
         unknown = sorted({*member_ids} - {*members_of(common.name)})
         if unknown:
             raise click.ClickException(
-                f"Store {common.name!r} has no member {unknown[0]}. Run `raft-kv status` to list its members."
+                f"Store {common.name!r} has no member {unknown[0]}. Run {shell_command(common.name, 'status')} to "
+                "list its members."
             )
         before = [_restart(common, member_id) for member_id in member_ids]
         deadline = Deadline(common.timeout or USE_DEFAULT, RESTART_TIMEOUT_S)
@@ -292,7 +293,9 @@ def restart_member(common: Common, member_ids: Sequence[int]) -> None:
             f"After the restart, {'; '.join(reasons)}. Fix the cause, and run the command again."
         )
     if unready:
-        raise click.ClickException(f"After the restart, {'; '.join(unready)}. Follow it with `raft-kv status`.")
+        raise click.ClickException(
+            f"After the restart, {'; '.join(unready)}. Follow it with {shell_command(common.name, 'status')}."
+        )
 
 
 def _restart(common: Common, member_id: int) -> MemberStatus:
@@ -304,7 +307,7 @@ def _restart(common: Common, member_id: int) -> MemberStatus:
     if peer is None:
         raise click.ClickException(
             f"Member {member_id} cannot be restarted, because it has no process at the moment. The store will create "
-            "one; check `raft-kv status` in a few seconds."
+            f"one; check {shell_command(common.name, 'status')} in a few seconds."
         )
     note_change()
     with suppress(*ACTOR_DOWN):  # the process exited, as intended

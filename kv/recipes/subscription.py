@@ -38,6 +38,7 @@ from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.watch_hub import CALL_S_MIN, Delivery, Item, WatchInbox, hub_of
+from raft_actors.network.names import shell_command
 
 T = TypeVar("T")
 
@@ -145,7 +146,8 @@ class Subscription(Closing):
                 return None
             silence = NoQuorum(
                 f"the store has not answered this watch's read of its keys for {self._silence_s:g} s: check the store "
-                "with `raft-kv status`, and watch again, with a larger silence_s if the store is only slow"
+                f"with {shell_command(self._calls.requests.group, 'status')}, and watch again, with a larger "
+                "silence_s if the store is only slow"
             )
             raise self._calls.shared.explained(silence) from failure
         self._answer_by_s = math.inf
@@ -200,7 +202,8 @@ class Subscription(Closing):
             cause = f" ({pending})" if (pending := self.inbox.hub.pending) else ""
             silence = NoQuorum(
                 f"the store has been silent for {silent_s:.0f} s{cause}, so this watch may be missing changes: check "
-                "the store with `raft-kv status`, then watch again with since= set to the version of the last change"
+                f"the store with {shell_command(self._calls.requests.group, 'status')}, then watch again with since= "
+                "set to the version of the last change"
             )
             raise self._calls.shared.explained(silence)
         return min(self._poll_s, self._until_s - now_s)
@@ -251,8 +254,9 @@ class ReadSubscription(Subscription):
             return await super().until_fresh()
         except Timeout:
             raise Timeout(
-                f"the store did not answer a read within {timeout_s:g} s: check the store with `raft-kv "
-                "status`, and try again, with a larger timeout_s if the store is only slow",
+                f"the store did not answer a read within {timeout_s:g} s: check the store with "
+                f"{shell_command(self._calls.requests.group, 'status')}, and try again, with a larger timeout_s if "
+                "the store is only slow",
                 outcome="not_done",
             ) from None
         finally:

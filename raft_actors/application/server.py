@@ -55,6 +55,7 @@ from raft_actors.common.process import RequestTimes
 from raft_actors.common.retry import Backoff
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import OperationError
+from raft_actors.network.names import shell_command
 from raft_actors.network.pending import Waits
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, ClusterId, Epoch, Restore
@@ -438,7 +439,7 @@ class Server:
         if answer is None:
             raise OperationError(
                 f"member {self._member_id}: {ANSWERING}, so the call may or may not have taken effect: "
-                "`raft-kv status` shows the member's error",
+                f"{shell_command(self._group, 'status')} shows the member's error",
                 outcome="unknown",
             )
         return answer

@@ -49,6 +49,7 @@ from raft_actors.archive.times import format_time, parse_time_us
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.types import EntryId
 from raft_actors.errors import ArchiveDamaged, ArchiveRejected
+from raft_actors.network.names import shell_command
 
 _LISTINGS_MAX: Final = 3
 """The most listings that `survey` makes while it keeps finding flaws."""
@@ -176,7 +177,10 @@ class Survey:
             what = f"has no restore point {wanted!r}: choose a time, or a point such as {', '.join(names[:_NAMED_MAX])}"
         else:
             what = f"cannot be restored to {format_time(time_us)}: {self._advice(time_us)}"
-        raise ArchiveRejected(f"the archive at {self.uri} {what}; `raft-kv archive list` shows them all", points=names)
+        raise ArchiveRejected(
+            f"the archive at {self.uri} {what}; {shell_command(None, 'archive list STORAGE_PATH')} shows them all",
+            points=names,
+        )
 
     def reject_future(self, wanted: str | None, now_us: int) -> None:
         """Raises `ArchiveRejected` if `wanted` is a time that has not come yet. `choose` would return the newest state,
@@ -194,7 +198,8 @@ class Survey:
         raise ArchiveRejected(
             f"the archive at {self.uri} cannot be restored to {format_time(time_us)}, which is "
             f"{timedelta(seconds=(time_us - now_us) // 1_000_000)} in the future: check the time zone, and choose "
-            f"{times or 'a point by its name'}, or 'newest'; `raft-kv archive list` shows the points and any gaps",
+            f"{times or 'a point by its name'}, or 'newest'; {shell_command(None, 'archive list STORAGE_PATH')} "
+            "shows the points and any gaps",
             points=[point.name for point in self.points],
         )
 

@@ -86,8 +86,6 @@ def runs_already(options: GroupOptions) -> ConfigError:
 
 def _how_to_go_back(options: GroupOptions) -> str:
     """Names only the command: `RestoreConfig.again` in a job's code would discard the job's writes at each retry."""
-    shutdown, start = (
-        shell_command(options.group, words)
-        for words in ("shutdown", f"start --restore-point {options.own_point} --again")
-    )
+    shutdown = shell_command(options.group, "shutdown")
+    start = shell_command(options.group, "start --restore-point", options.own_point, "--again")
     return f"run {shutdown}, and then {start} with the store's --storage-path and other options"

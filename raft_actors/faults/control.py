@@ -40,7 +40,7 @@ from raft_actors.faults.process_faults import AGENT_S, ASK_S
 from raft_actors.faults.validation import MILLISECONDS
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_dead_connection
 from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, faults_name
+from raft_actors.network.names import check_group, faults_name, shell_command
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.peer.status import PeerState
 from raft_actors.storage.wal import FileStorage
@@ -146,7 +146,7 @@ class Faults(RuleBuilder[str | None], Closing):
             if self._runtime.now_s() >= deadline_s:
                 raise FaultFailed(
                     f"store {self.group!r} had no {role} within {timeout_s:g} s: end the faults that separate its "
-                    "members or keep them down; on Ray, `raft-kv status` shows which members run"
+                    f"members or keep them down; on Ray, {shell_command(self.group, 'status')} shows which members run"
                 )
             self._sleep_until_next_poll(deadline_s)
 
@@ -603,7 +603,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
         if time.monotonic() > deadline_s:
             raise FaultFailed(
                 f"members {sorted(missing)} of store {name!r} did not connect to the fault injector within "
-                f"{timeout_s:g} s: check them with `raft-kv status`, then connect again"
+                f"{timeout_s:g} s: check them with {shell_command(name, 'status')}, then connect again"
             )
         time.sleep(POLL_S)
     faults._ask("start_agents", running)

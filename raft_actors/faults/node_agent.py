@@ -42,7 +42,7 @@ from raft_actors.common.system import file_size_limits, file_size_limits_command
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
 from raft_actors.network.actors import ask
-from raft_actors.network.names import peer_name
+from raft_actors.network.names import peer_name, shell_command
 from raft_actors.storage.custom import empty_folder, locked_folder
 from raft_actors.storage.directory import LOCK, SEGMENT_SUFFIX, SNAPSHOT_SUFFIX, open_data_directory
 from raft_actors.storage.files import DIRECTORY_MODE, Files
@@ -423,7 +423,7 @@ def _suspend(process: psutil.Process) -> None:
         _resume(process)
         raise FaultFailed(
             f"process {process.pid} did not stop within {GONE_S:.0f} s, so the fault was not injected: check the "
-            "target with `raft-kv status`, and try again"
+            f"target with {shell_command(None, 'status')}, and try again"
         )
     if _state(process) == GONE:
         raise _gone(process.pid)

@@ -45,7 +45,7 @@ from raft_actors.faults.model.rules import Node, role_params
 from raft_actors.faults.node_agent import RayNodeAgent
 from raft_actors.faults.validation import check_kill, member_number, process_names
 from raft_actors.network.actors import ACTOR_ENDED, find_actor
-from raft_actors.network.names import peer_name, server_name
+from raft_actors.network.names import peer_name, server_name, shell_command
 
 ASK_S: Final = 3.0
 """Seconds that an actor may take to report its pid and node."""
@@ -356,8 +356,8 @@ class ProcessFaults:
             fault.ended_ns = now_ns()
         if not answer:
             raise FaultFailed(
-                f"{fault.kind} {fault.target}: the fault had no effect; check the target with `raft-kv status`, and "
-                "try again"
+                f"{fault.kind} {fault.target}: the fault had no effect; check the target with "
+                f"{shell_command(self._group, 'status')}, and try again"
             )
         return answer
 
@@ -368,7 +368,7 @@ class ProcessFaults:
         except TimeoutError:
             raise FaultUnanswered(
                 f"the fault agent on node {node_id} did not finish {action!r} within {within_s:.0f} s; it may yet "
-                "happen: check the target with `raft-kv status` before you try again"
+                f"happen: check the target with {shell_command(self._group, 'status')} before you try again"
             ) from None
         except ray.exceptions.RayTaskError as failure:
             if isinstance(failure.cause, RaftActorsError):
@@ -416,8 +416,8 @@ class ProcessFaults:
     async def _ask_process(self, node: Node) -> _Process:
         if (answer := await self.status_of(node)) is None:
             raise FaultFailed(
-                f"{self._name(node)} does not answer, so the fault was not injected: check with `raft-kv status` "
-                "that the member runs, and try again"
+                f"{self._name(node)} does not answer, so the fault was not injected: check with "
+                f"{shell_command(self._group, 'status')} that the member runs, and try again"
             )
         return _Process(pid=answer["pid"], node_id=answer["node_id"])
 

@@ -47,7 +47,7 @@ from raft_actors.network.disconnecting import (
     wait_for_other_threads,
 )
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
-from raft_actors.network.names import NAMESPACE, member_of
+from raft_actors.network.names import NAMESPACE, member_of, shell_command
 from raft_actors.network.pending import Dropped, ignore_drop
 
 K = TypeVar("K")
@@ -332,8 +332,8 @@ def get(ref: Any, timeout_s: float) -> Any:
         except GetTimeoutError:
             continue
     raise GetTimeoutError(
-        f"a Ray actor gave no answer within {timeout_s:g} s: "
-        "check the members with `raft-kv status`, or allow a longer timeout"
+        f"a Ray actor gave no answer within {timeout_s:g} s: check the members with {shell_command(None, 'status')}, "
+        "or allow a longer timeout"
     )
 
 

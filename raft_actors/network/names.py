@@ -1,4 +1,5 @@
-"""Builds and parses the Ray names of a group's actors, by which every process finds them.
+"""Builds and parses the Ray names of a group's actors, by which every process finds them, and the shell
+commands that name a group in messages.
 
 Each member has a *peer* (Raft) and a *server* (the state machine). Each group has a *keeper*, which supervises the
 members, and optionally a recorder and a fault injector.
@@ -7,6 +8,7 @@ members, and optionally a recorder and a fault injector.
 from __future__ import annotations
 
 import re
+import shlex
 from typing import Final
 
 from raft_actors.core.types import MemberId
@@ -17,6 +19,7 @@ NAMESPACE: Final = "raft_actors"
 SIMULATED: Final = "<simulated>"
 """The name of every simulated group. No real group can have it, so no call with this name reaches one."""
 
+_PLAIN_BYTES: Final = frozenset(range(0x20, 0x7F)) - set(b"'\\!")
 _GROUP: Final = re.compile(r"(?!\.)[A-Za-z0-9_.-]{1,64}")
 _ACTOR: Final = re.compile(r"raft:(?P<group>[A-Za-z0-9_.-]{1,64}):(?P<part>peer|server):(?P<member>[0-9]{1,4})")
 
@@ -38,9 +41,39 @@ def not_simulated(what: str) -> UnsupportedEnvironment:
     )
 
 
-def shell_command(group: str, words: str) -> str:
-    """Returns a `raft-kv` command for exactly this group, which users can copy from a message."""
-    return f"`raft-kv --name {group} {words}`"
+def shell_words(*words: object) -> str:
+    """Returns the words as one line, from which a shell reads the same words. Every command in a message uses this."""
+    return " ".join(_quoted(str(word)) for word in words)
+
+
+def _quoted(word: str) -> str:
+    if word.isprintable():
+        return shlex.quote(word)
+    # A terminal would interpret a control character, so it could not be copied. bash and zsh read these escapes.
+    data = word.encode(errors="surrogateescape")
+    return "$'" + "".join(chr(byte) if byte in _PLAIN_BYTES else f"\\x{byte:02x}" for byte in data) + "'"
+
+
+def shell_command(group: str | None, command: str, *arguments: object) -> str:
+    """Returns a `raft-kv` command for exactly this group, in backticks, which users can copy from a message.
+
+    `command` is fixed text, such as "member replace", and each of `arguments` is one word. Code that does not know its
+    group gives None, and the command then has the placeholder NAME: without `--name` it would act on another store.
+    """
+    return f"`{shell_words('raft-kv', '--name', group or 'NAME', *command.split(), *arguments)}`"
+
+
+def with_group(message: str, group: str) -> str:
+    """Returns the message with `group` in place of the placeholder of its commands."""
+    return message.replace(shell_command(None, "")[:-1] + " ", shell_command(group, "")[:-1] + " ")
+
+
+MIGRATION: Final = (
+    f"export the data with the older version ({shell_command(None, 'dump FILE')} from the running store, or "
+    f"{shell_command(None, 'dump --backup BACKUP FILE')}), then use this version to start a store under another name "
+    f"and run {shell_command('NEW_NAME', 'load FILE --allow-pickle')}"
+)
+"""The advice in an error that rejects data written by an older version."""
 
 
 def peer_name(group: str, member_id: MemberId) -> str:

@@ -23,6 +23,7 @@ from urllib.parse import quote
 
 from raft_actors import kv
 from raft_actors.errors import IncompatibleVersion
+from raft_actors.network.names import shell_command
 from raft_actors.serve.errors import ResultDropped, TaskFailed
 
 FORMAT: Final = 1
@@ -125,7 +126,7 @@ class TaskRecord:
         if self.error == DROPPED:
             return ResultDropped(
                 "the task has run, but the store had no space for its result: delete data, or raise the store's size "
-                "limit with `raft-kv quota`"
+                f"limit with {shell_command(None, 'quota')}"
             )
         stand_in = None if self.error is None else TaskFailed(self.error)
         try:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft_actors.errors import StorageError
+from raft_actors.network.names import shell_command
 from raft_actors.storage.directory import QUARANTINE_SUFFIX, RECREATING_SUFFIX, DataDirectory, exists, read_text
 from raft_actors.storage.files import READ, Files, closed_after
 
@@ -67,9 +68,9 @@ def why_outdated(files: Files, path: str) -> str | None:
         return None
     return (
         f"data directory {path} is outdated: its member continued in a new directory at {found.path} after this one "
-        "was moved or copied, so use that directory; if it is lost, and the other members are a majority, replace the "
-        f"member (`raft-kv member replace`); to go back to this copy and lose the later writes, delete "
-        f"{os.path.join(path, LOCATION)}, and recover from this member (`raft-kv recover`)"
+        "was moved or copied, so use that directory; if it is lost, and the other members are a majority, replace "
+        f"the member ({shell_command(None, 'member replace')}); to go back to this copy and lose the later writes, "
+        f"delete {os.path.join(path, LOCATION)}, and recover from this member ({shell_command(None, 'recover')})"
     )
 
 
@@ -96,7 +97,7 @@ class Moves:
         self._was_quarantined = self._was_quarantined or (not is_deleted and self._is_quarantined())
         if self._was_quarantined:
             return "it was quarantined, so this member is no longer in use"
-        backup = "or save a backup (`raft-kv snapshot save`), before the next write"
+        backup = f"or save a backup ({shell_command(None, 'snapshot save')}), before the next write"
         if not is_deleted and not self._is_mounted():
             return f"its disk is no longer mounted at {path}, so mount it there again, {backup}"
         if exists(self._files, path) and not self._is_older_copy_at_path():  # it may be a successor's

@@ -32,6 +32,7 @@ from typing import Final, NoReturn
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RaftActorsError, SnapshotDamaged, SnapshotFailed, SnapshotGone, StorageFailed
+from raft_actors.network.names import shell_command
 from raft_actors.protocol.entries import (
     CHUNK_BYTES_MAX,
     decode_configuration,
@@ -407,7 +408,8 @@ class SnapshotRecords:
         """Returns the error for corrupted bytes. Subclasses for other kinds of file override it."""
         return SnapshotDamaged(
             f"{self._file} is damaged at byte {offset}: {why}; a restarted member uses its previous snapshot if it "
-            "can; otherwise, if the other members are a majority, replace the member (`raft-kv member replace`)",
+            "can; otherwise, if the other members are a majority, replace the member "
+            f"({shell_command(None, 'member replace')})",
             file=self._file,
             offset=offset,
             why=why,

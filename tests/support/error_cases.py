@@ -78,7 +78,7 @@ SNAPSHOT_MALFORMED = Case(errors.StorageError, "not a snapshot of the store")
 BACKUP_DAMAGED = Case(errors.BackupError, "is damaged at byte")
 BACKUP_FOREIGN = Case(errors.BackupError, "not a (raft-actors )?backup|another state machine|not a snapshot header")
 BACKUP_NEWER = Case(errors.BackupError, "upgrade raft-actors")
-BACKUP_OLDER = Case(errors.BackupError, "raft-kv dump")
+BACKUP_OLDER = Case(errors.BackupError, "raft-kv --name NAME dump")
 
 SESSION_LOST = Case(errors.ServiceUnavailable, "session expired")
 NO_STORAGE_PATH = Case(errors.OperationError, "has no archive to flush to|has no storage_path")

@@ -57,6 +57,7 @@ from raft_actors.kv.durable_actors.store import (
     time_of_day_s,
 )
 from raft_actors.kv.errors import Conflict, HistoryGone, InvalidArgument, SizeLimitExceeded, StoreFull
+from raft_actors.network.names import shell_command
 
 ATTEMPTS: Final = 5
 """How often the whole copy is tried. If two copies follow each other, an actor that is still loading the first can
@@ -144,12 +145,12 @@ def _read_source(store: Client, key: str) -> _SourceState:
             if not attempts_left:
                 raise
         else:
-            _require_only_own(key, messages)
+            _require_only_own(store.group, key, messages)
             messages_by_path = {name.removeprefix(keys.own_messages): value for name, value in messages.items()}
             return _SourceState(manifest, stored, messages_by_path)
 
 
-def _require_only_own(key: str, messages: Iterable[str]) -> None:
+def _require_only_own(group: str, key: str, messages: Iterable[str]) -> None:
     """Raises if one of these messages comes from another sender. Such a message was committed with a change of its
     sender, which is not copied. For example, Ann has paid 10, and the message credits Bob. Copying the message would
     credit twice, and replacing it would lose the credit."""
@@ -157,7 +158,9 @@ def _require_only_own(key: str, messages: Iterable[str]) -> None:
     if any(name.startswith(others_messages) for name in messages):
         raise DurableActorError(
             f"a message of another sender waits for {key!r:.80}, so nothing was replaced: let the collection's hosts "
-            "deliver it, or if it has failed, repeat or remove it with `raft-kv messages`. Then copy again",
+            f"deliver it, or if it has failed, repeat or remove it with "
+            f"{shell_command(group, 'messages', key)}. Then copy "
+            "again",
             outcome="not_done",
         )
 
@@ -229,7 +232,9 @@ class _Copy(OutsideWriter):
 
     def __init__(self, store: Client, key: str, source: ActorManifest) -> None:
         """Checks that the target may be replaced, and changes nothing."""
-        _require_only_own(key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable"))
+        _require_only_own(
+            store.group, key, store.scan(ActorKeys(key).others_messages, limit=1, consistency="linearizable")
+        )
         super().__init__(store, key)
         self._key = key
         self._source_manifest = source
@@ -302,7 +307,7 @@ class _Copy(OutsideWriter):
             try:
                 with self.transaction() as transaction:
                     old_messages = transaction.scan(keys.messages)
-                    _require_only_own(self._key, old_messages)
+                    _require_only_own(self._store.group, self._key, old_messages)
                     removals = {name: MISSING for name in old_messages if name not in changes}
                     add_changes(transaction, changes | removals)
                 break

@@ -27,6 +27,7 @@ from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.store import allows_pickle
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import InvalidArgument
+from raft_actors.network.names import shell_command
 
 
 def read_durable(store: Client, key: str) -> dict[str, Any]:
@@ -101,7 +102,10 @@ def read_state(store: Client, key: str, *, with_records: bool = False) -> StateA
         state = read_subtree(store, keys, manifest, with_records=with_records)
         if state is not None:  # None: the manifest has changed
             return state
-    raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
+    raise NotFound(
+        f"the store has no durable actor {key!r:.80}: {shell_command(store.group, 'actors')} and kv.list_durable show "
+        "the keys"
+    )
 
 
 def is_collection(key: str) -> bool:

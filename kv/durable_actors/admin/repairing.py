@@ -44,6 +44,7 @@ from raft_actors.kv.durable_actors.store import (
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.types import Encoded, UseDefault
+from raft_actors.network.names import shell_command
 
 ATTEMPTS: Final = 10
 """How often `_change` tries its commit before it raises `Conflict`."""
@@ -230,7 +231,8 @@ def _change(store: Client, target: str, message_id: str, changes: Callable[[str,
         if found is None:
             raise NotFound(
                 f"{target!r:.80} has no message {message_id!r:.80}, which may have just taken effect: "
-                "`raft-kv messages` and kv.admin.list_messages show each message's target and id"
+                f"{shell_command(store.group, 'messages')} and kv.admin.list_messages show each message's target and "
+                "id"
             )
         stored = StoredMessage.decode_leniently(found.value)
         commit = EncodedCommit.of(store, {key: found.version}, changes(key, stored))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any, Final
@@ -17,6 +16,7 @@ from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
 from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.layout import ENTITIES
+from raft_actors.network.names import shell_command
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
 COLLECTION_COLUMNS: Final = ("live", "sleeping", "overdue", "failing")
@@ -122,7 +122,10 @@ def actor(
         key = state_prefix(key.removeprefix(ENTITIES).removesuffix("/")) + entity_id
     if is_collection(key) and (deletes or shows_values):
         raise click.UsageError(f"{key!r} is a whole collection. Add the ID of the entity that you mean.")
-    missing = No(f"Store {common.name!r} has no durable actor or entity {key!r}. Run `raft-kv actors` to list them.")
+    missing = No(
+        f"Store {common.name!r} has no durable actor or entity {key!r}. Run {shell_command(common.name, 'actors')} to "
+        "list them."
+    )
     with common.store(allow_pickle=allow_pickle) as store:
         if deletes:
             if not kv.delete_durable(store, key):
@@ -150,7 +153,7 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     if is_collection(key):
         if not (states := kv.list_durable(store, key := key.removesuffix("/"))) or states[0].key != key:
             raise kv.errors.NotFound(key)
-        say(f"Add an id to show one entity. `raft-kv actors {shlex.quote(key + '/')}` lists the entities.")
+        say(f"Add an id to show one entity. {shell_command(store.group, 'actors', key + '/')} lists the entities.")
         row, columns = _row(states[0], output), COLUMNS + COLLECTION_COLUMNS
         return rows_text([row], output, columns) if output == "table" else document_text(row, output)
     if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
@@ -166,7 +169,10 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     stored = kv.admin.list_messages(store, key)
     timers = [{name: row[name] for name in TIMER_COLUMNS} for row in map(_message_row, stored[:TIMERS_MAX])]
     if len(stored) > TIMERS_MAX:
-        say(f"Of {len(stored):,} messages, the first are shown. `raft-kv messages {shlex.quote(key)}` lists all.")
+        say(
+            f"Of {len(stored):,} messages, the first are shown. {shell_command(store.group, 'messages', key)} lists "
+            "all."
+        )
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
         return document_text(summary | {"attribute_types": types, "messages": timers} | details, output)
@@ -222,8 +228,8 @@ def messages(
                 found = kv.admin.list_messages(store, key, with_arguments=shows_arguments)
         except kv.errors.NotFound:
             raise No(
-                f"{key!r} has no such message, which may have just taken effect. Run `raft-kv messages` to list each "
-                "message's target and id."
+                f"{key!r} has no such message, which may have just taken effect. Run "
+                f"{shell_command(common.name, 'messages')} to list each message's target and id."
             ) from None
     common.show([_message_row(each) for each in found], MESSAGE_COLUMNS + ("sender", "arguments") * shows_arguments)
 

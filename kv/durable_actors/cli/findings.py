@@ -7,7 +7,6 @@ to the store: their warnings, which release they run, and the messages that have
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,6 +30,7 @@ from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, ENTITIES, ActorKeys, ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process.ray_process import is_running
 from raft_actors.network.actors import head_timeout
+from raft_actors.network.names import shell_command
 
 EVENT_S: Final = 3600
 """Seconds for which a warning about a one-time event is still shown. A warning about a class does not expire."""
@@ -109,19 +109,22 @@ def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]
     the risks (failing and failed messages, the actors' warnings, and a check that did not finish in time)."""
     until_s = time.monotonic() + timeout_s
     actors, collections, unread = list[ListedActor](), list[ListedCollection](), []
-    messages = _MessageFindings()
+    messages = _MessageFindings(group)
     try:
         with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
             actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
             collections += listed_collections(store, until_s=until_s)
             if not messages.read(store, {each.name: each.plan for each in collections}, until_s):
-                unread = ["there are too many messages to check in time: run `raft-kv messages` to see the failed ones"]
+                unread = [
+                    f"there are too many messages to check in time: run {shell_command(group, 'messages')} to see the "
+                    "failed ones"
+                ]
     except RaftActorsError as failure:
         unread = [f"the warnings and messages of some durable actors could not be read: {failure}"]
     with head_timeout(max(until_s - time.monotonic(), 0.001)):
         problems, risks = other_release_problems(running_other_releases(group, actors)), list[str]()
     for collection in collections:
-        _add_collection_findings(collection, problems, risks)
+        _add_collection_findings(group, collection, problems, risks)
     notes = [(x.key, x.notes) for x in actors] + [(x.key, host.notes) for x in collections for host in x.hosts]
     return [*problems, *messages.problems()], [*risks, *messages.risks(), *_sentences(notes), *unread]
 
@@ -129,7 +132,8 @@ def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]
 class _MessageFindings:
     """Counts the messages that need an operator, by their collection or actor, their method and their fault."""
 
-    def __init__(self) -> None:
+    def __init__(self, group: str) -> None:
+        self._group = group
         self._counts = Counter[tuple[str, str, str]]()
         self._examples: dict[tuple[str, str, str], kv.admin.DurableMessage] = {}
 
@@ -159,11 +163,12 @@ class _MessageFindings:
             error = "" if example.last_error is None else f", with {cell(example.last_error)}"
             sentences.append(
                 f"{key!r} has messages to {cell(method)}, {count} in all, such as for {example.target!r}{error}. "
-                f"{fault} with `raft-kv messages {shlex.quote(key)}`"
+                f"{fault} with {shell_command(self._group, 'messages', key)}"
             )
         if len(kinds) > MESSAGE_KINDS_NAMED:
             sentences.append(
-                f"{len(kinds) - MESSAGE_KINDS_NAMED} more methods have such messages: see `raft-kv messages`"
+                f"{len(kinds) - MESSAGE_KINDS_NAMED} more methods have such messages: see "
+                f"{shell_command(self._group, 'messages')}"
             )
         return sentences
 
@@ -182,7 +187,7 @@ def _fault_of(
     return None if is_known else _NO_METHOD
 
 
-def _add_collection_findings(collection: ListedCollection, problems: list[str], risks: list[str]) -> None:
+def _add_collection_findings(group: str, collection: ListedCollection, problems: list[str], risks: list[str]) -> None:
     name, has_hosts = f"collection {collection.name!r} ({collection.plan.class_name})", collection.status != "dead"
     cure = "look for the cause in the logs of its hosts" if has_hosts else "call kv.entities to start its hosts"
     if collection.dead:
@@ -211,8 +216,8 @@ def _add_collection_findings(collection: ListedCollection, problems: list[str], 
         )
     if collection.failing:
         risks.append(
-            f"{name} has messages that have raised and will run again, {collection.failing} in all: look for the cause "
-            f"in the logs of its hosts, or remove them with `raft-kv messages {shlex.quote(collection.key)}`"
+            f"{name} has messages that have raised and will run again, {collection.failing} in all: look for the "
+            f"cause in the logs of its hosts, or remove them with {shell_command(group, 'messages', collection.key)}"
         )
 
 

@@ -66,6 +66,7 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaite
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.store import EncodedCommit, discard_coroutine, run, time_of_day_ms
 from raft_actors.kv.errors import InvalidArgument, StoreFull
+from raft_actors.network.names import shell_command
 
 ERROR_BYTES_MAX: Final = 250
 """The most bytes of the error in a stored message."""
@@ -375,8 +376,9 @@ class _Run:
             return
         self._log(
             "the message to %s of %r has raised after a change. The change stays, and the message is kept as failed: "
-            "repeat or remove it with `raft-kv messages`. So that a periodic timer outlasts an error, let its method "
-            "take its lock, if any, and then call kv.send before its other work. The error: %s",
+            f"repeat or remove it with {shell_command(self._store.group, 'messages')}. So that a periodic timer "
+            "outlasts an error, let its method take its lock, if any, and then call kv.send before its other work. "
+            "The error: %s",
             failure,
         )
 

@@ -37,6 +37,7 @@ from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.store import run
 from raft_actors.kv.durable_actors.write_behind.deferring import ANSWER_NOW, WriteBehindObject
+from raft_actors.network.names import shell_command
 
 CONFIRM: Final = "__kv_committed__"
 """The name of the method that `kv.committed` calls."""
@@ -145,7 +146,7 @@ class WriteBehindInstance(DurableInstance):
                 raise Timeout(
                     f"{call.name} was not run, because the store {self._settings.store!r} has not committed the "
                     f"actor's earlier calls for {live.unsaved_age_s:.0f} s. The actor keeps trying to commit them: "
-                    "check the store with `raft-kv status`, and call again",
+                    f"check the store with {shell_command(self._settings.store, 'status')}, and call again",
                     outcome="unknown" if has_record or call.earlier_runs.may_have_part else "not_done",
                 )
             await waiter.wait(drained, finite_s(left_s))

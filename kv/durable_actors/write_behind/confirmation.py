@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.store import run, would_stall_loop
 from raft_actors.kv.durable_actors.write_behind.answering_early import CONFIRM, WriteBehindInstance
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.network.actors import ACTOR_DOWN, head_timeout, result_of
+from raft_actors.network.names import shell_command
 
 
 async def confirm(instance: DurableInstance | None, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -140,6 +141,6 @@ class committed:
             consequence = "the block's calls may not be committed yet" if is_exit else "the block was not run"
             raise Timeout(
                 f"the actor has not answered kv.committed within {self._timeout_s:g} s, so {consequence}: check the "
-                "store with `raft-kv status`, or allow a longer timeout_s",
+                f"store with {shell_command(None, 'status')}, or allow a longer timeout_s",
                 outcome="unknown" if is_exit else "not_done",
             ) from None

@@ -23,7 +23,7 @@ from raft_actors.core.events import ChangeRequested
 from raft_actors.errors import StartTimeout, Superseded
 from raft_actors.network.actors import ask
 from raft_actors.network.head import note_change
-from raft_actors.network.names import peer_name
+from raft_actors.network.names import peer_name, shell_command
 from raft_actors.peer.membership import Membership
 
 ASK_TIMEOUT_S: Final = 5.0
@@ -60,8 +60,8 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
         if time.monotonic() > deadline_s:
             raise StartTimeout(
                 f"store {group!r} runs, but its archive has not confirmed {' and '.join(given)} in time "
-                f"({row.get('archive_error') or 'no leader has reported the values'}); a change may still take effect: "
-                "check `raft-kv status`, and repeat the call"
+                f"({row.get('archive_error') or 'no leader has reported the values'}); a change may still take "
+                f"effect: check {shell_command(group, 'status')}, and repeat the call"
             )
         time.sleep(POLL_S)
 

@@ -57,7 +57,7 @@ from raft_actors.network.actors import (
     unknown_store,
     wait_for_all,
 )
-from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
+from raft_actors.network.names import check_group, keeper_name, peer_name, server_name, shell_command
 from raft_actors.protocol.application_messages import SNAPSHOT_RAISED, AskSlice, ClusterId, Restore
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX
@@ -120,7 +120,7 @@ def save_group(
     if view is None:
         raise NoQuorum(
             f"store {group!r} has no leader that a majority confirms, so nothing was saved: check the members with "
-            "`raft-kv status`, then try again"
+            f"{shell_command(group, 'status')}, then try again"
         )
     work = MemberWork(group)
 
@@ -188,7 +188,7 @@ def _state_covering(group: str, index: LogIndex, deadline: Deadline, on_poll: Ca
         time.sleep(POLL_S)
     raise BackupError(
         f"no snapshot of store {group!r} was taken in time ({reason}), so nothing was saved: check the members with "
-        "`raft-kv status`, then try again"
+        f"{shell_command(group, 'status')}, then try again"
     )
 
 

@@ -35,7 +35,7 @@ from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import PeerFailed, RecoveryRejected, UnknownStore
 from raft_actors.network.actors import require_ray
-from raft_actors.network.names import check_group
+from raft_actors.network.names import check_group, shell_command
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerRow
 
@@ -189,7 +189,7 @@ def _reject_quorum(group: str, quorum_timeout_s: float) -> None:
     if view is not None and not view.in_doubt:
         raise RecoveryRejected(
             f"store {group!r} has a quorum, led by member {view.leader}, so it needs no recovery: restart the missing "
-            "members, or replace them with `raft-kv member replace`",
+            f"members, or replace them with {shell_command(group, 'member replace')}",
             leader=view.leader,
         )
 

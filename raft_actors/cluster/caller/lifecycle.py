@@ -234,7 +234,10 @@ def _check_options(options: GroupOptions, given: Mapping[str, Any], running: Run
     if any(not line.startswith("settings") for line in lines):
         cure += ", or shut it down first"
     if "members" in given and given["members"] != running["members"]:
-        cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
+        cure += (
+            f"; {shell_command(options.group, 'member add')} and {shell_command(options.group, 'member remove')} "
+            "change its members while it runs"
+        )
     raise ConfigError(
         f"store {options.group!r} runs with other options ({'; '.join(lines)}): {cure}",
         differences=lines,
@@ -391,8 +394,8 @@ def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
 
 def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int], advice: str | None) -> StartFailed:
     """Returns the error for a start that these failed members block. Members in `stopped` need a manual restart."""
-    by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
-    then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
+    by_hand = [member_id for member_id in sorted(reasons) if member_id in stopped]
+    then = f"run {shell_command(group, 'restart-member', *by_hand)}" if by_hand else "start it again"
     shutdown = shell_command(group, "shutdown")
     if any(MACHINE_STOPPED in why for why in reasons.values()):
         # A restarted member would run the same code. The keeper's advice may date from before the members stopped.

@@ -21,6 +21,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.network.actors import ANSWERED_S, answers_of, begin, wait_for_all
+from raft_actors.network.names import shell_command
 from raft_actors.peer.disk_faults import DIRECTORY_EMPTY
 from raft_actors.storage.lost_files import blocks_writes
 
@@ -72,8 +73,8 @@ def require_majority(group: str, peers: Mapping[MemberId, Any], failures: Mappin
     if not voters or len(intact) < majority(len(voters)):
         raise StorageError(
             f"store {group!r} was not shut down, because that could lose its state: {'; '.join(failures.values())}. "
-            "Fix the cause, and repeat the shutdown. Or save a backup with `raft-kv snapshot save`, stop the store "
-            "regardless with flush=False, and restore the backup into another data_dir"
+            f"Fix the cause, and repeat the shutdown. Or save a backup with {shell_command(group, 'snapshot save')}, "
+            "stop the store regardless with flush=False, and restore the backup into another data_dir"
         )
 
 

@@ -59,7 +59,7 @@ from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray, unknown_store
 from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, keeper_name, peer_name
+from raft_actors.network.names import check_group, keeper_name, peer_name, shell_command, with_group
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -84,7 +84,9 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         "cannot add the member, because its id is already in use: leave the id out to get a free one, or replace the "
         "existing member"
     ),
-    ChangeRejection.NOT_MEMBER: "the member is no longer in the store: see `raft-kv member list` for the valid ids",
+    ChangeRejection.NOT_MEMBER: (
+        f"the member is no longer in the store: see {shell_command(None, 'member list')} for the valid ids"
+    ),
     ChangeRejection.ALREADY_VOTER: "the member votes already, so it does not need to be promoted",
     ChangeRejection.LAGS: (
         "cannot promote the member, because it lags too far behind the leader or has not answered recently: wait, and "
@@ -95,8 +97,8 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         "store down"
     ),
     ChangeRejection.WOULD_STALL: (
-        "cannot remove or replace the member, because too few of the remaining voters answer to form a majority: find "
-        "the unreachable members with `raft-kv status`, and bring them back first"
+        "cannot remove or replace the member, because too few of the remaining voters answer to form a majority: "
+        f"find the unreachable members with {shell_command(None, 'status')}, and bring them back first"
     ),
 }
 
@@ -121,8 +123,8 @@ DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
 """
 
 
-def reject(reason: ChangeRejection) -> NoReturn:
-    raise MembershipError(_REJECTIONS[reason])
+def reject(group: str, reason: ChangeRejection) -> NoReturn:
+    raise MembershipError(with_group(_REJECTIONS[reason], group))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -331,7 +333,11 @@ class Members:
             reported = sentence
             time.sleep(FILL_POLL_S)
             if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
-                advice = _FIX_SERVER if is_failing else "the store continues to move them; see `raft-kv member list`"
+                advice = (
+                    _FIX_SERVER
+                    if is_failing
+                    else f"the store continues to move them; see {shell_command(self._group, 'member list')}"
+                )
                 raise MembershipError(
                     f"the members of store {self._group!r} are not on {spread} machines yet ({reported}): {advice}",
                     outcome="unknown",
@@ -376,7 +382,7 @@ class Members:
         if member.directory_id is None:
             raise MembershipError(
                 f"cannot promote member {member_id}, because its slot is empty: wait until the store has started the "
-                "member on a node (see `raft-kv member list`)"
+                f"member on a node (see {shell_command(self._group, 'member list')})"
             )
         if member.voter:
             raise MembershipError(f"member {member_id} votes already, so it does not need to be promoted")
@@ -423,14 +429,14 @@ class Members:
         self._require_node(node)
         member = self._find_member(member_id, change_deadline_s)
         if member.voter:
-            _require_others(self._view(change_deadline_s), member)  # check before leadership is moved
+            _require_others(self._group, self._view(change_deadline_s), member)  # check before leadership is moved
             self._stop_leading(member.member_id, deadline.at_s)
             change_deadline_s = min(deadline.at_s, time.monotonic() + TIMEOUT_S)
 
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, member, keep_slot=True)
                 if wanted is not None:
-                    _require_others(view, member)  # another replacement may have begun since
+                    _require_others(self._group, view, member)  # another replacement may have begun since
                 return wanted
 
             self._change(change, change_deadline_s)
@@ -479,14 +485,14 @@ class Members:
             if not isinstance(ended, TransferEnded):
                 raise TransferFailed(
                     f"the leader, member {view.leader}, did not confirm in time whether leadership of store "
-                    f"{self._group!r} moved: run `raft-kv member list` to see the current leader",
+                    f"{self._group!r} moved: run {shell_command(self._group, 'member list')} to see the current leader",
                     outcome="unknown",
                 )
             again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
             if not again or time.monotonic() > deadline_s:
                 raise TransferFailed(
                     f"leadership of store {self._group!r} did not move ({ended.why.value}): member {view.leader} "
-                    "still leads; see `raft-kv member list` for members that lag, and try again",
+                    f"still leads; see {shell_command(self._group, 'member list')} for members that lag, and try again",
                     outcome="not_done",
                 )
 
@@ -510,8 +516,8 @@ class Members:
         if not options or options["placement"] is not None:
             why = "has a placement, which decides where its members run" if options else "has no keeper that answers"
             raise MembershipError(
-                f"cannot rebalance store {self._group!r}, because it {why}: move a single member with `raft-kv member "
-                "replace ID --node NODE`"
+                f"cannot rebalance store {self._group!r}, because it {why}: move a single member with "
+                f"{shell_command(self._group, 'member replace ID --node NODE')}"
             )
         taken = {peer["node"] for peer in peers}
         free = [node for node in live_nodes() if node.address not in taken and not node.draining]
@@ -554,9 +560,9 @@ class Members:
                 return view
             if time.monotonic() > deadline_s:
                 raise NoLeader(
-                    f"store {self._group!r} has no leader that a majority confirms, so its members cannot be listed or "
-                    "changed: check the members with `raft-kv status`, and run `raft-kv recover` if a majority is "
-                    "lost permanently"
+                    f"store {self._group!r} has no leader that a majority confirms, so its members cannot be listed "
+                    f"or changed: check the members with {shell_command(self._group, 'status')}, and run "
+                    f"{shell_command(self._group, 'recover')} if a majority is lost permanently"
                 )
             time.sleep(POLL_S)
 
@@ -564,7 +570,8 @@ class Members:
         member = self._view(deadline_s).member(member_id)
         if member is None:
             raise MembershipError(
-                f"store {self._group!r} has no member {member_id}: see `raft-kv member list` for the valid ids"
+                f"store {self._group!r} has no member {member_id}: see {shell_command(self._group, 'member list')} "
+                "for the valid ids"
             )
         return member
 
@@ -615,7 +622,7 @@ class Members:
                 if isinstance(answer, ChangeRejected):
                     if answer.reason not in PASSING:
                         with _outcome_unknown_if(may_be_logged):
-                            reject(answer.reason)
+                            reject(self._group, answer.reason)
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
@@ -623,7 +630,7 @@ class Members:
                 outcome = "the change may still take effect" if may_be_logged else "nothing was changed"
                 raise MembershipError(
                     f"the members of store {self._group!r} could not be changed in time ({why}), and {outcome}: check "
-                    "`raft-kv member list`, and try again",
+                    f"{shell_command(self._group, 'member list')}, and try again",
                     outcome="unknown" if may_be_logged else "not_done",
                     retryable=True,
                 )
@@ -638,7 +645,7 @@ class Members:
             if wanted.member_id in (source, target):
                 raise MembershipError(
                     f"member {source} of store {self._group!r} is moving to another machine as member {target}: wait "
-                    "until `raft-kv member list` shows only one of them, and try again",
+                    f"until {shell_command(self._group, 'member list')} shows only one of them, and try again",
                     retryable=True,
                 )
         if current.directory_id != wanted.directory_id:
@@ -646,7 +653,7 @@ class Members:
                 return None
             raise MembershipError(
                 f"member {wanted.member_id} of store {self._group!r} was replaced meanwhile, and was not removed: "
-                "check `raft-kv member list`, and repeat the removal if you still want it"
+                f"check {shell_command(self._group, 'member list')}, and repeat the removal if you still want it"
             )
         if current.directory_id is None:
             return RemoveSlot(member_id=current.member_id)
@@ -728,7 +735,8 @@ class Members:
             if deadline.has_passed:
                 raise MembershipError(
                     f"member {member_id} of store {self._group!r} is not a voter yet, and the timeout has passed "
-                    f"({reported}): the store continues to add it; follow the progress with `raft-kv member list`",
+                    f"({reported}): the store continues to add it; follow the progress with "
+                    f"{shell_command(self._group, 'member list')}",
                     outcome="unknown",
                     retryable=True,
                 )
@@ -806,15 +814,15 @@ def _row(view: Membership, member: MemberView) -> MemberRow:
     )
 
 
-def _require_others(view: Membership, replaced: MemberView) -> None:
+def _require_others(group: str, view: Membership, replaced: MemberView) -> None:
     """Rejects overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
     joining_ids = [int(member.member_id) for member in view.members if not member.voter]
     left = sum(member.voter for member in view.members if member.member_id != replaced.member_id)
     if joining_ids and left < majority(len(view.members)):
         raise MembershipError(
             f"cannot replace member {replaced.member_id} now, because member {joining_ids[0]} does not vote yet and "
-            f"too few voters would remain: wait until member {joining_ids[0]} votes (see `raft-kv member list`), or "
-            "remove that member"
+            f"too few voters would remain: wait until member {joining_ids[0]} votes (see "
+            f"{shell_command(group, 'member list')}), or remove that member"
         )
 
 

@@ -29,8 +29,9 @@ def shared_machine(
     free = addresses - {*machines.values()}
     # The member to move: the highest id on the machine with the most members.
     member_id = max(machines, key=lambda each: ([*machines.values()].count(machines[each]), each))
-    words = f"member replace {member_id} --node {min(free, default='NODE')}" if has_placement else "member rebalance"
-    return f"{risk}; {'' if free else 'add a machine, and then '}spread the members with {shell_command(group, words)}"
+    words = ("replace", member_id, "--node", min(free, default="NODE")) if has_placement else ("rebalance",)
+    command = shell_command(group, "member", *words)
+    return f"{risk}; {'' if free else 'add a machine, and then '}spread the members with {command}"
 
 
 def shared_zone(group: str, rows: Sequence[MemberStatus], nodes: Sequence[RayNode]) -> str | None:
@@ -47,7 +48,7 @@ def shared_zone(group: str, rows: Sequence[MemberStatus], nodes: Sequence[RayNod
     free = (node for node in nodes if not node.draining and node.address not in taken and zone_of(node))
     # Its new node must be in a zone that still has no majority with one more member.
     node = best_node((each for each in free if counts[zone_of(each)] + 1 < majority(size)), [*homes.values()])
-    command = shell_command(group, f"member replace {member_id} --node {node.address if node else 'NODE'}")
+    command = shell_command(group, "member replace", member_id, "--node", node.address if node else "NODE")
     return f"{risk}; {'' if node else 'add a node in a zone without a member, and then '}run {command}"
 
 

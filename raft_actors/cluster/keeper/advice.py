@@ -87,7 +87,7 @@ def machine_stopped_advice(group: str, members: Sequence[int]) -> str:
 def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> str:
     """Returns the advice for one lost voter, while a majority runs."""
     options = state.options
-    command = shell_command(options.group, f"member replace {member_id}")
+    command = shell_command(options.group, "member replace", member_id)
     if options.replace_after_s is None:  # the default: the keeper replaces only a member whose node is dead
         is_automatic = options.placement is None and member_id in state.gone(answers)
     else:
@@ -105,10 +105,11 @@ def _disk_repair(
 ) -> str:
     """Returns the advice for one voter that reports a bad disk, while a majority works."""
     options, description = state.options, answers.descriptions[member_id]
-    command = shell_command(options.group, f"member replace {member_id}")
+    command = shell_command(options.group, "member replace", member_id)
     if any(move.source == member_id for move in (state.configuration.moves if state.configuration else ())):
         return (
-            f"the keeper is moving member {member_id} to another machine: see its progress with `raft-kv member list`"
+            f"the keeper is moving member {member_id} to another machine: see its progress with "
+            f"{shell_command(options.group, 'member list')}"
         )
     if bad_disks.may_repair(options, repairs, directory_id):
         return (
@@ -136,7 +137,7 @@ def _without_majority(
     elif others:
         # Prefer a voter that has answered. The command compares the survivors' logs before it asks for confirmation.
         survivor = min(others, key=lambda each: answers.descriptions.get(each) is None)
-        command = shell_command(group, f"recover --from {survivor} --force-new-cluster")
+        command = shell_command(group, "recover --from", survivor, "--force-new-cluster")
         cure = f"run {command}, which loses the writes that member {survivor} lacks"
     else:
         damaged = ", move the damaged directories away" if state.health.stopped else ""

@@ -55,6 +55,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
+from raft_actors.network.names import shell_command
 from raft_actors.protocol.application_messages import OTHER_VERSION
 from raft_actors.storage.inspection import Holds
 from raft_actors.storage.starts import merge_starts
@@ -365,7 +366,7 @@ class ArchiveStart:
         if local.is_opaque and self._archive is not None:
             self._warn(
                 "most of the local data cannot be read, so it is opened without a check of the archive's owner: see "
-                "`raft-kv status` for each member's error"
+                f"{shell_command(self._options.group, 'status')} for each member's error"
             )
         self._warn_of_an_unread_source()
         return Review(reports)

@@ -23,6 +23,7 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.repetition import origin_in
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ArchiveDamaged
+from raft_actors.network.names import shell_command
 from raft_actors.storage.restoring import RestoreSource
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -72,7 +73,7 @@ async def newest_configurations(bucket: Bucket, found: Survey, on_progress: OnPr
         except ArchiveDamaged as damage:
             LOG.warning(
                 "%s in %s is damaged, so the latest change of replace_after_s or recover_after_s may be lost: "
-                "`raft-kv status` shows the values in force",
+                f"{shell_command(None, 'status')} shows the values in force",
                 *(damage.details["name"], found.uri),
             )
     return configurations

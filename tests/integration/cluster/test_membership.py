@@ -199,7 +199,7 @@ class TestAddingAndRemoving:
             kv.membership(group_name).add(7)
             kv.membership(group_name).remove(1)
         kv.shutdown(group_name)
-        with pytest.raises(raft_actors.ConfigError, match=r"members: given 4, stored 3.*raft-kv member add"):
+        with pytest.raises(raft_actors.ConfigError, match=r"members: given 4, stored 3.*raft-kv --name \S+ member add"):
             kv.start(group_name, members=4, data_dir=data_dir, config=CONFIG)
         with kv.start(group_name, data_dir=data_dir, config=CONFIG) as store:
             assert store.get("before") == 1

@@ -116,7 +116,7 @@ def test_the_data_of_an_older_version_is_rejected_and_left_as_it_is(tmp_path: Pa
     data_dir = older_data_dir(tmp_path)
     before = files()
     with shutting_down("prod"):
-        with pytest.raises(raft_actors.IncompatibleVersion, match=r"raft-actors 0\.9\.1.*raft-kv dump"):
+        with pytest.raises(raft_actors.IncompatibleVersion, match=r"raft-actors 0\.9\.1.*raft-kv --name \S+ dump"):
             kv.start("prod", data_dir=data_dir)
         assert not actors_of("prod")
         with pytest.raises(raft_actors.IncompatibleVersion, match=r"raft-actors 0\.9\.1"):

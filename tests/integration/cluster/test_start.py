@@ -398,7 +398,7 @@ class TestDirectoriesThatCannotBeUsed:
         assert f"{segment} is damaged at byte" in errors[3]
         assert "replace this member" in errors[3]
         assert "was written by an earlier version of raft-actors" in errors[4]
-        assert "`raft-kv dump --backup BACKUP FILE`" in errors[4]
+        assert " dump --backup BACKUP FILE`" in errors[4]
 
         def named() -> bool:
             with pytest.raises((StartTimeout, StartFailed)) as rejection:

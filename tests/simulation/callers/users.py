@@ -38,7 +38,7 @@ def _has_met_another_try(world: World, call: Call) -> bool:
 
 def _is_verdict(call: Call) -> bool:
     """Whether the call blames other callers, not the store."""
-    return call.outcome == "not_done" and "`raft-kv locks`" in str(call.failure)
+    return call.outcome == "not_done" and " locks`" in str(call.failure)
 
 
 # -- locks, semaphores and barriers -----------------------------------------------------------------------------------

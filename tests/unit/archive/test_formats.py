@@ -33,7 +33,7 @@ def test_an_object_of_the_first_release_is_read_like_a_new_one(kind: str) -> Non
 @pytest.mark.parametrize("kind", SAMPLES)
 def test_an_object_of_format_1_is_rejected_as_too_old(kind: str) -> None:
     sample = SAMPLES[kind]
-    with pytest.raises(ArchiveTooOld, match="raft-kv snapshot save"):
+    with pytest.raises(ArchiveTooOld, match="raft-kv --name NAME snapshot save"):
         sample.decode(sample.name, resealed(sample.data[:8] + b"\1" + sample.data[9:]))
 
 

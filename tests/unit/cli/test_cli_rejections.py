@@ -265,7 +265,7 @@ class TestOptions:
         assert (result.exit_code, result.stdout) == (1, "")
         assert "Acknowledged writes that only the other members hold will be lost" in result.stderr
         assert "add --force-new-cluster" in result.stderr
-        assert "`raft-kv member replace`" in result.stderr
+        assert "`raft-kv --name default member replace`" in result.stderr
 
     def test_load_asks_for_the_format_of_an_unknown_file_type(self, tmp_path: Path) -> None:
         file = tmp_path / "words.parquet"

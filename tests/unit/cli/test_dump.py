@@ -125,7 +125,7 @@ class TestLines:
             InputFile(io.BytesIO(line.encode()), FileLayout(input_format="jsonl"), "in") for line in lines[1:4]
         )
         assert [item.key for item in (*first, *second)] == ["a", "b\n"]
-        with pytest.raises(BadLine, match="only in a file from `raft-kv dump`"):
+        with pytest.raises(BadLine, match="only from a dump"):
             list(pickle)
 
 

@@ -59,7 +59,7 @@ class TestFormats:
             ("json", '[\n{"key": "a", "value": 1}', 2, "does not end"),
             ("json", '[\n{"key": "a", "value": 1 2}]', 2, "not JSON"),
             ("json", '[{"key": "a", "value": 1},]', 1, "not JSON"),
-            ("json", '[{"key": "a", "value": {"kv:pickle": ""}}]', 1, "raft-kv dump"),
+            ("json", '[{"key": "a", "value": {"kv:pickle": ""}}]', 1, "only from a dump"),
             ("json", "[]\n[]", 2, "after the end"),
             ("csv", "a,1\nb\n", 2, "found 1"),
             ("csv", "a,1\nb,2,3\n", 2, "found 3: put double quotes"),

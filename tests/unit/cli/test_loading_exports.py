@@ -63,7 +63,7 @@ def test_a_dump_with_code_is_rejected_whole_and_loads_once_with_allow_pickle(
         rejected = run(f"load - {option}", text, stream)
         assert rejected.exit_code == 1
         assert "stdin:4: " in rejected.stderr
-        assert "`raft-kv load --allow-pickle`" in rejected.stderr
+        assert "only with --allow-pickle" in rejected.stderr
     assert (store.count(), store.queue("mail").qsize()) == (0, 0)
     assert run("load - --allow-pickle", text, stream).exit_code == 0
     assert (store.count() + store.queue("jobs").qsize(), store.queue("mail").qsize()) == (2, 1)

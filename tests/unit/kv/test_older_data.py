@@ -15,10 +15,11 @@ from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.settings import decode_settings as decode_application_settings
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.core.types import MemberId
-from raft_actors.errors import MIGRATION, IncompatibleVersion
+from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.kv.config import MACHINE_VERSION, decode_settings
 from raft_actors.kv.server.actor import KVServer
+from raft_actors.network.names import MIGRATION
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.inspection import read_settings
 from tests.support import error_cases
@@ -63,7 +64,7 @@ class TestAStart:
 def test_a_store_records_the_release_that_a_later_one_will_name(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = decode_application_settings(kv.Config().settings()).machine
     monkeypatch.setattr("raft_actors.kv.config.MACHINE_VERSION", MACHINE_VERSION + 1)
-    with pytest.raises(IncompatibleVersion, match=f"created by raft-actors {kv.__version__} .*raft-kv dump"):
+    with pytest.raises(IncompatibleVersion, match=f"created by raft-actors {kv.__version__} .* dump FILE"):
         decode_settings(settings)
 
 

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
-from raft_actors.errors import MIGRATION, BackupError, StorageError
+from raft_actors.errors import BackupError, StorageError
+from raft_actors.network.names import MIGRATION
 from raft_actors.storage import records, snapshots
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.records import FORMAT_VERSION

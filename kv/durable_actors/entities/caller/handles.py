@@ -48,6 +48,7 @@ from raft_actors.kv.durable_actors.store_handles import CollectionHandle
 from raft_actors.kv.durable_actors.stored_names import note_old_handle
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.network.actors import connection
+from raft_actors.network.names import shell_command
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -406,8 +407,8 @@ class Entities(CollectionHandle):
         if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
             raise Timeout(
                 f"messages to the entities {self.name!r} may still be due after {timeout_s:g} s, and none is lost: "
-                "check with `raft-kv doctor` that the store and the hosts run and that no message's method keeps "
-                "raising, then wait again",
+                f"check with {shell_command(store.group, 'doctor')} that the store and the hosts run and that no "
+                "message's method keeps raising, then wait again",
                 outcome="not_done",
             )
 

@@ -158,7 +158,7 @@ def test_the_key_of_a_collection_shows_its_row_and_changes_nothing(chats: kv.typ
 
     [row] = document_of("actors")
     shown = CliRunner().invoke(cli, ["actor", key := row["key"]])
-    assert (shown.stdout.split()[8], "`raft-kv actors .entities/chat/`" in shown.stderr) == ("live", True)
+    assert (shown.stdout.split()[8], "--name default actors .entities/chat/`" in shown.stderr) == ("live", True)
     assert (document_of("actor", key + "/")["key"], exit_code("actor", ".entities/cha")) == (key, 1)
     assert exit_code("actor", key, "--delete") == exit_code("actor", key, "--values") == 2
     for pair in ((f"{key}/ann", key), (key, "saved")):

@@ -582,7 +582,7 @@ def test_the_wait_ignores_a_failed_message_of_which_a_copy_and_a_deletion_tell(
     bank.wait_until_delivered(timeout_s=LONG_S)
     [failed] = kv.admin.list_messages(store, ".entities/bank")
     assert (failed.sender, failed.count, get(bank["bob"].read.remote())) == (".entities/bank/ann", 2, 2)
-    with pytest.raises(kv.errors.DurableActorError, match="repeat or remove it with `raft-kv messages`"):
+    with pytest.raises(kv.errors.DurableActorError, match="repeat or remove it with `raft-kv --name default messages "):
         kv.admin.copy_durable(store, failed.target, "copy")
     bank.delete("bob")
     assert "has removed 2 equal messages from '.entities/bank/ann' to keep" in caplog.text

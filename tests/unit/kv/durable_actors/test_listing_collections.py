@@ -108,7 +108,7 @@ def test_the_doctor_names_failed_messages_and_those_without_a_collection_or_a_me
     (no_collection, no_method), (_, failed, raising, _) = stored_findings("default", 30)
     assert no_collection.startswith("'.entities/caht' has messages to credit, 1 in all, such as for '.entities/caht/an")
     assert "collection does not exist" in no_collection
-    assert no_method.endswith("deploy a class that has it, or remove them with `raft-kv messages .entities/chat`")
+    assert no_method.endswith("has it, or remove them with `raft-kv --name default messages .entities/chat`")
     assert "4 in all, such as for '.entities/chat/ann', with KeyError (wallet.py:3). They have failed" in failed
     assert raising.startswith("'z' has messages to credit")
     for key in (".entities/caht", ".entities/chat", "z"):

@@ -47,7 +47,7 @@ def sell(owner: str, day: str) -> Any:
 
 def test_a_dump_with_a_state_needs_allow_pickle() -> None:
     sell("ann", "monday")
-    assert "`raft-kv load --allow-pickle`" in run("--name new load -", dump()).stderr
+    assert "only with --allow-pickle" in run("--name new load -", dump()).stderr
     assert kv.connect("new").count() == 0
 
 
