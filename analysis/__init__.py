@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from raft_actors.analysis.checker.verdict import RunVerdict as RunVerdict
     from raft_actors.analysis.checker.verdict import check_run as check_run
     from raft_actors.analysis.checker.verdict import run_calls as run_calls
-    from raft_actors.analysis.frames import concat as concat
     from raft_actors.analysis.frames import detail as detail
+    from raft_actors.analysis.joined import concat as concat
     from raft_actors.analysis.load import close_run as close_run
     from raft_actors.analysis.load import frame_from_rows as frame_from_rows
     from raft_actors.analysis.load import load_run as load_run

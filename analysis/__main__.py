@@ -88,8 +88,8 @@ def main() -> None:
     default=("op",),
     show_default=True,
     metavar="COLUMN",
-    help="Group the operations by this column of the run's `ops` table, such as op or client, or by phase, or by "
-    "fault. Repeat the option to group by several columns.",
+    help="Group the operations by this column of the run's `ops` table, such as op or client; or by phase, by "
+    "fault, or by a parameter such as drop_request. Repeat the option to group by several columns.",
 )
 @click.option(
     "--include-failed", is_flag=True, help="Include operations that failed or timed out in the latency statistics."
@@ -128,6 +128,8 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
         click.echo("The latencies leave out the failures. --failed-as-slowest includes them.")
     if output == "table" and len(loaded.faults) and "fault" not in by:
         click.echo(f"The run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
+    if output == "table" and table["p50_low_ms"].count():
+        click.echo(wording.INTERVALS_NOTE)
     click.echo(_render_summary(output, headline, table, gaps, actors))
 
 
@@ -154,7 +156,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
 
         loaded = with_cache(loaded)
         slowest = parts.slowest_operations(loaded)
-        table = parts.breakdown(loaded, by or parts.default_grouping(loaded))
+        table = parts.breakdown(loaded, by or parts.default_grouping(loaded)).drop(columns="baseline")
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     except ValueError as error:
@@ -294,8 +296,14 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
 @click.argument("one", type=LocalPath(path_type=Path))
 @click.argument("other", type=LocalPath(path_type=Path))
 @FORMAT
+@click.option(
+    "--by",
+    multiple=True,
+    metavar="COLUMN",
+    help="Group the operations by this column, as in `summary`. [default: op, and for two sweeps fault too]",
+)
 @escaping_errors()
-def compare_command(one: Path, other: Path, output: str) -> None:
+def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...]) -> None:
     """Compare the speed of two runs.
 
     ONE and OTHER are directories of recorded runs. For each kind of operation, the command says whether OTHER was
@@ -303,17 +311,21 @@ def compare_command(one: Path, other: Path, output: str) -> None:
     """
     try:
         runs = {path: analysis.load_run(path) for path in (one, other)}
-        table = analysis.compare(runs[one], runs[other])
+        table = analysis.compare(runs[one], runs[other], by=by or None)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--by") from error
     for path, run in runs.items():
         _note_simulation(path, run)
         for sentence in _warnings(run):
             echo(f"warning: {path}: {sentence}", err=True)
     if output == "table":
-        click.echo(_text(table.drop(columns="outage"), "The two runs have no kind of operation in common."))
+        click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no kind of operation in common."))
         for outage in table["outage"].dropna().unique():
             echo(f"Note that {outage}.")
+        if len(table) and not all(run.meta.get("simulated") for run in runs.values()):
+            echo(wording.THESE_RUNS_NOTE)
     else:
         click.echo(_dump(output, {"differences": _plain_rows(table)}))
 

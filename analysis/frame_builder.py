@@ -45,6 +45,23 @@ CUT_SHORT_NS: Final = 250_000_000
 """An operation that has waited this long when its client ends is a failure."""
 
 
+class NodeNames(pd.Categorical):
+    """A column with the members' numbers beside the names of other processes. Arrow has no type for such a mix, so
+    `to_parquet` and its like get all of them as text, as in a run's own files."""
+
+    def __arrow_array__(self, type: Any = None) -> Any:
+        names = pa.array([str(name) for name in self.categories], TEXT)
+        return pa.DictionaryArray.from_arrays(pa.array(self.codes, mask=self.codes < 0), names)
+
+
+def exportable(frame: pd.DataFrame) -> pd.DataFrame:
+    """Makes the frame's columns of nodes `NodeNames` again, after pandas has joined or grouped them."""
+    for name, dtype in frame.dtypes.items():
+        if isinstance(dtype, pd.CategoricalDtype) and dtype.categories.inferred_type == "mixed-integer":
+            frame[name] = NodeNames(frame[name])
+    return frame
+
+
 class FrameBuilder:
     """Builds a dataframe from rows, which it converts to arrays a piece at a time."""
 
@@ -232,7 +249,8 @@ def _names(column: Column, values: Any) -> Any:
     code_of = {name: code for code, name in enumerate(categories)}
     codes = np.array([code_of.get(name, -1) for name in (*names, None)], np.min_scalar_type(-len(categories)))
     dtype = _declared_dtype(column) if column.values else _categorical_dtype(column, categories)
-    return pd.Categorical.from_codes(codes[indexes], dtype=dtype, validate=False)
+    kind = NodeNames if column.is_node else pd.Categorical
+    return kind.from_codes(codes[indexes], dtype=dtype, validate=False)
 
 
 def _categorical_dtype(column: Column, names: Sequence[int | str]) -> pd.CategoricalDtype:

@@ -69,6 +69,13 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     """
     directory = Path(path)
     meta = read_meta(directory)
+    return _run_of(directory, meta, *_load_frames(directory, meta, ops))
+
+
+def _load_frames(
+    directory: Path, meta: dict[str, Any], ops: Collection[str] | None = None
+) -> tuple[dict[str, pd.DataFrame], dict[str, int]]:
+    """Returns all frames, and for those with unreadable lines the number of these."""
     frames: dict[str, pd.DataFrame] = {}
     unreadable: dict[str, int] = {}
     if ops is not None and (unknown := {*ops} - {*FRAMES["ops"].column_names, "fault"}):
@@ -83,7 +90,12 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
         frames[name], unreadable_count = _load_frame(directory, frame, meta)
         if unreadable_count:
             unreadable[name] = unreadable_count
-    written = meta.get("rows", {})
+    return frames, unreadable
+
+
+def _run_of(directory: Path, meta: dict[str, Any], frames: dict[str, pd.DataFrame], unreadable: dict[str, int]) -> Run:
+    """Returns the run without its outdated rows. Adds the column `fault` to the given `ops` and `rpcs`."""
+    written, frames = meta.get("rows", {}), dict(frames)
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
     for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults)):
         if len(frames[name]) > 1 and (is_outdated := outdated(frames[name])).any():
@@ -115,6 +127,8 @@ def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
 def close_run(path: str | Path) -> bool:
     """Converts the JSON lines of a closed run to parquet. May be called again.
 
+    The files of `ops` and `rpcs` have the column `fault` too.
+
     A frame with lines that cannot be read, or with a file that is a link, stays as it is, and loads as before.
     The call also raises what `load_run` raises.
 
@@ -131,15 +145,18 @@ def close_run(path: str | Path) -> bool:
     meta = read_meta(directory)
     if not meta["closed"]:
         raise RunError(f"{directory} is still being written or was cut off; load it as it is, or close its writer")
+    if not any(segment_files(directory, name) for name in FRAMES):
+        return True
+    frames, unreadable = _load_frames(directory, meta)
+    _run_of(directory, meta, frames, unreadable)
     for name, frame in FRAMES.items():
         segments, parquet = segment_files(directory, name), directory / f"{name}.parquet"
         if not segments or any(each.is_symlink() for each in (*segments, parquet)):  # copy no other file into the run
             continue
-        loaded, unreadable_count = _load_frame(directory, frame, meta)
-        if unreadable_count:
+        if name in unreadable:
             continue
         with replacing(parquet) as file:
-            write_parquet(file, frame, loaded)
+            write_parquet(file, frame, frames.pop(name))
         # After a crash past this point, the JSON lines are redundant.
         for segment in segments:
             segment.unlink()

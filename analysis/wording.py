@@ -6,6 +6,7 @@ pandas is not imported at run time, because the command line must load without i
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -30,6 +31,12 @@ TIMES: Final = (
 PHASE_NAMES: Final = {"wait_ms": "waiting", "run_ms": "running", "pickle_ms": "pickling", "commit_ms": "committing"}
 NAME_CHARACTERS: Final = 30
 SEEDS_NAMED_MAX: Final = 4
+KINDS_NAMED_MAX: Final = 3
+INTERVALS_NOTE: Final = "In brackets: the 95 % confidence interval, where the data can bound the percentile."
+THESE_RUNS_NOTE: Final = (
+    "The verdicts hold only for these two runs. Runs on Ray also differ by chance: to judge a change, join five runs "
+    "of each side with `analysis.concat`, and pass them to `analysis.compare`."
+)
 
 
 def number(value: float) -> str:
@@ -49,6 +56,26 @@ def measure(column: str, value: float) -> str:
     return f"{value:,.3f}" if column.endswith("_s") else number(value)
 
 
+def bound_columns(column: str) -> tuple[str, str]:
+    """Returns the columns of a quantile's confidence interval: "p99_low_ms" and "p99_high_ms" for "p99_ms"."""
+    quantile = column.removesuffix("_ms")
+    return f"{quantile}_low_ms", f"{quantile}_high_ms"
+
+
+def split_intervals(frame: pd.DataFrame) -> tuple[pd.DataFrame, dict[str, list[str]]]:
+    """Returns the frame without the bounds of its quantiles, and for each quantile a text for each row, such as
+    " [4.9, 6]". The text is empty without an interval, and has "-" for a bound among the failures."""
+    texts = {}
+    for name in frame.columns:
+        if {*(bounds := bound_columns(str(name)))} <= {*frame}:
+            pairs = frame[list(bounds)].astype("float64").to_numpy().tolist()
+            texts[name] = [
+                "" if math.isnan(low) else f" [{number(low)}, {'-' if math.isnan(high) else number(high)}]"
+                for low, high in pairs
+            ]
+    return frame.drop(columns=[bound for name in texts for bound in bound_columns(name)]), texts
+
+
 def in_seconds(frame: pd.DataFrame) -> pd.DataFrame:
     """Returns the frame with its `TIMES` in seconds, and `_s` added to their names."""
     seconds = {name: frame[name].astype("Float64") / 1e9 for name in TIMES if name in frame}
@@ -58,8 +85,10 @@ def in_seconds(frame: pd.DataFrame) -> pd.DataFrame:
 def table(frame: pd.DataFrame) -> str:
     """Returns the frame as text for a terminal, with "-" for what is missing. The evidence of warnings follows."""
     shown = in_seconds(without_unused_warnings(frame)).drop(columns="evidence", errors="ignore")
+    shown, intervals = split_intervals(shown)
     floats = [name for name in shown.columns if shown[name].dtype.kind == "f"]
     texts = {name: [measure(name, value) for value in shown[name].fillna(0)] for name in floats}
+    texts |= {name: list(map(str.__add__, texts[name], intervals[name])) for name in intervals}
     text = printable_table(shown.assign(**texts).astype(object).where(shown.notna(), "-"))
     return "\n".join([text, *map(printable, warning_lines(frame))])
 
@@ -118,6 +147,14 @@ def roles_by_member(params: Mapping[str, Any]) -> dict[str, str]:
 
 def counted(count: int, what: str, plural: str = "") -> str:
     return f"{count:,} {what if count == 1 else plural or f'{what}s'}"
+
+
+def kinds_of(ops: pd.DataFrame) -> str:
+    """Says which operations a figure shows: "put operations", "get and put operations", "operations of 5 kinds"."""
+    kinds = sorted(map(str, ops["op"].dropna().unique())) if "op" in ops else []
+    if len(kinds) > KINDS_NAMED_MAX:
+        return f"operations of {len(kinds)} kinds"
+    return f"{' and '.join(filter(None, [', '.join(kinds[:-1]), *kinds[-1:]]))} operations".lstrip()
 
 
 def simulated(seeds: Iterable[int | None]) -> str:

@@ -7,13 +7,16 @@ from textwrap import fill
 from typing import Any, Final
 
 import numpy as np
+import pandas as pd
 from matplotlib.axes import Axes
 
+from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import BANDS, COLUMNS, breakdown, largest_parts
-from raft_actors.analysis.wording import duration
+from raft_actors.analysis.wording import duration, kinds_of
+from raft_actors.recording.schema import SETUP_CLIENT
 
 COLOURS: Final = {
     "sent late": "#D9C7A9",
@@ -31,24 +34,25 @@ COLOURS: Final = {
     "unanswered": "#E0554D",
     "unexplained": "#F2F2F2",
 }
-GROUPS_MAX: Final = 8
+GROUPS_MAX: Final = 10
 LINE_CHARACTERS: Final = 150
 """How many characters fit across the figure: a group's name, its bar, and the bar's label."""
 NAME_CHARACTERS: Final = 28
 
 
-def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
+def plot_breakdown(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
     """Plots what the median and the tail of the latency are made of, in the parts of `explain`.
 
     The *median* is the mean of the operations from p45 to p55 that are within 10 % of the p50. The *tail* is the mean
     of the slowest 1 %. A failure counts with its own latency, but for the median it ranks as slower than every answer.
-    Of more than eight groups, the plot shows those with the slowest tails.
+    Of more than ten groups, the plot shows the baseline and the slowest tails. The baseline is up to five groups that
+    met no fault; if the faults do not tell the groups apart, it is the group with the fastest tail.
 
     A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause.
 
     Args:
-        run: A run, from `load_run`.
-        by: The column or columns of `ops` whose values get two bars each, such as "fault"; or "phase".
+        run: A run, from `load_run`; or the operations of runs from `concat`, which you may filter first.
+        by: The column or columns whose values get two bars each, as in `summary`.
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
@@ -56,14 +60,20 @@ def plot_breakdown(run: Run, by: str | Sequence[str] = "op", *, ax: Axes | None 
 
     Raises:
         RunError: The run was recorded by release 2.3 or earlier.
-        ConfigError: `run` is not a run, or its `ops` lack a column.
+        ConfigError: `run` is neither a run nor a frame from `concat`, or lacks a column.
     """
-    table, title = breakdown(run, by), "What the median and the tail (the slowest 1 %) are made of"
-    tails = table[table["band"] == "tail"]
+    table, ops = breakdown(run, by), frame_of(run, "ops")
+    kinds = literal(kinds_of(ops.filter(["op"])[ops["client"] != SETUP_CLIENT]))
+    title = f"What the median and the tail (the slowest 1 %) of {kinds} are made of"
+    tails = table[table["band"] == "tail"].sort_values("latency_ms", ascending=False)
     if len(tails) > GROUPS_MAX:
-        table = table[table["group"].isin(tails.nlargest(GROUPS_MAX, "latency_ms")["group"])]
-        title += f": the {GROUPS_MAX} slowest of {len(tails):,} groups"
-    axes = axes_for(ax, run, height=1.5 + 0.22 * len(table))
+        baseline = tails[tails["baseline"]].nlargest(GROUPS_MAX // 2, "count")
+        baseline = baseline if 0 < tails["baseline"].sum() < len(tails) else tails.tail(1)
+        slowest = tails.drop(baseline.index).head(GROUPS_MAX - len(baseline))
+        table = table[table["group"].isin([*baseline["group"], *slowest["group"]])]
+        title += f":\nthe baseline and the {len(slowest)} slowest of {len(tails):,} groups"
+    height = 1.5 + 0.22 * len(table)
+    axes = axes_for(ax, run, height=height) if isinstance(run, Run) else axes_for(ax, ops=ops, height=height)
     labels = list(map(_label, table.to_dict("records"), largest_parts(table)))
     names = [fill(name, NAME_CHARACTERS, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
     bar_characters = LINE_CHARACTERS - NAME_CHARACTERS - max(map(len, labels), default=0)

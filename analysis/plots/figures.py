@@ -36,7 +36,7 @@ from matplotlib.text import Text
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run
-from raft_actors.analysis.frames import concat, key_columns, simulated_seeds
+from raft_actors.analysis.frames import join_frames, key_columns, simulated_seeds
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import (
     character_ns,
@@ -54,8 +54,8 @@ from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag,
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
-from raft_actors.analysis.stats.summary import grouped_ops
-from raft_actors.analysis.wording import byte_size, counted, duration, percent, simulated
+from raft_actors.analysis.stats.summary import group_names, grouped_ops
+from raft_actors.analysis.wording import byte_size, counted, duration, kinds_of, percent, simulated
 from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -74,7 +74,7 @@ SNAPSHOT_PT: Final = 6.5
 SERIES: Final = ("#0072B2", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#000000", "#D55E00")
 MARKERS: Final = "o^sDvP<>X*"
 BAND: Final[dict[str, Any]] = {"alpha": 0.18, "linewidth": 0}
-"""The style of the range of several seeds."""
+"""The style of a confidence interval, or of the range of several seeds."""
 BAND_POINTS: Final = 400
 GAUGES: Final = {
     "cpu_percent": ("CPU of each member's peer", "% of one core", 1),
@@ -100,6 +100,15 @@ LINE_CHARACTERS: Final = 160
 LAG_AXIS_MIN: Final = 20
 """The minimum height of the lag axis, in entries. A lag of a few entries is normal, and should look small."""
 LEGEND_ROWS_MAX: Final = 12
+LEGEND_CHARACTERS: Final = 45
+LEGEND: Final[dict[str, Any]] = {
+    "loc": "upper left",
+    "bbox_to_anchor": (1.01, 1),
+    "frameon": False,
+    "fontsize": 8,
+    "labelspacing": 0.35,
+    "borderaxespad": 0,
+}
 FAILED_HEIGHT_MIN: Final = 0.02
 """The lowest bar for a share of failures, as a fraction of the plot's height, so that a single failure shows."""
 TERM_WIDTH: Final = 0.06
@@ -329,7 +338,8 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
         _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
     latency_axis(axes)
-    return over_time(axes, run, f"Latency by quantile, in windows of about {window}{_failed_note(run.ops)}")
+    title = f"Latency of {literal(kinds_of(run.ops))} by quantile, in windows of about {window}"
+    return over_time(axes, run, title + _failed_note(run.ops))
 
 
 def _failed_note(ops: pd.DataFrame) -> str:
@@ -478,7 +488,7 @@ def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> l
 # -- over all of it ----------------------------------------------------------------------------------------------------
 
 
-def plot_tail(run: Run | pd.DataFrame, by: str = "op", *, ax: Axes | None = None) -> Axes:
+def plot_tail(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
     """Plots, for each latency, the fraction of operations that took longer, on log-log axes.
 
     A failure ranks as slower than every answer, so a line levels off at the share that failed.
@@ -487,15 +497,15 @@ def plot_tail(run: Run | pd.DataFrame, by: str = "op", *, ax: Axes | None = None
 
     Args:
         run: A run, from `load_run`; or its `ops`, or those of several runs from `concat`.
-        by: The column of `ops` whose values get a line each.
+        by: The column or columns whose values get a line each, as in `summary`.
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
         The axes.
     """
-    ops, _ = grouped_ops(run, by, "status", "latency_ms")
+    ops, by = grouped_ops(run, by, "status", "latency_ms")
     axes = axes_for(ax, run) if isinstance(run, Run) else axes_for(ax, ops=ops)
-    return _tail(axes, ops, by, _op_styles(ops) if by == "op" else {})
+    return _tail(axes, ops, by, _op_styles(ops) if by == ["op"] else {})
 
 
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
@@ -508,22 +518,22 @@ def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    ops = concat(runs)
-    return _tail(axes_for(ax, *runs.values()), ops[ops["client"] != SETUP_CLIENT], "run", {})
+    ops = join_frames(runs)
+    return _tail(axes_for(ax, *runs.values()), ops[ops["client"] != SETUP_CLIENT], ["run"], {})
 
 
-def _tail(axes: Axes, ops: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
-    seeds = ops[SEED].nunique() if SEED in ops and by != SEED else 0
+def _tail(axes: Axes, ops: pd.DataFrame, by: list[str], styles: Mapping[Any, dict[str, Any]]) -> Axes:
+    seeds = ops[SEED].nunique() if SEED in ops and SEED not in by else 0
     # Runs that differ in more than their seeds are different experiments, and share no band.
-    others = [name for name in key_columns(ops) if name not in (SEED, by)] if seeds else []
-    groups = ops.groupby([by, *others], observed=True, dropna=False)
-    for own_style, ((name, *keys), group) in zip(_styles(), groups, strict=False):
-        style = own_style if others else styles.get(name, own_style)
-        label = literal(", ".join([str(name), *map("{}={}".format, others, keys)])) + _failed_note(group)
+    others = [name for name in key_columns(ops) if name not in (SEED, *by)] if seeds else []
+    groups = ops.groupby([*by, *others], observed=True, dropna=False)
+    for own_style, name, (_, group) in zip(_styles(), group_names(groups), ops.groupby(groups.ngroup()), strict=False):
+        label = literal(fill(name + _failed_note(group), LEGEND_CHARACTERS, max_lines=3, placeholder="…"))
+        style = styles.get(name, own_style) | {"label": label}
         if seeds:
-            _draw_tails_of_seeds(axes, group, style | {"label": label})
+            _draw_tails_of_seeds(axes, group, style)
         else:
-            _draw_tail(axes, group, by, ops["latency_ms"], style | {"label": label})
+            _draw_tail(axes, group, by, ops["latency_ms"], style)
     if not (ops["latency_ms"] > 0).any():  # a logarithmic axis cannot find its range in empty lines
         axes.set(xlim=(1, 10), ylim=(0.01, 1))
     axes.set_xscale("log")
@@ -534,13 +544,16 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: str, styles: Mapping[Any, dict[str,
     axes.grid(color="#000000", alpha=0.08)
     axes.set_xlabel("latency in ms")
     axes.set_ylabel("share that took longer")
-    axes.set_title("Tail of the latency" + (of_seeds(seeds) if seeds else ""), loc="left", fontsize=10)
-    if len(ops):
-        axes.legend(loc="lower left", frameon=False, fontsize=9)  # every line begins at 100 %: that corner is free
+    title = f"Tail of the latency of {literal(kinds_of(ops))}{of_seeds(seeds) if seeds else ''}"
+    axes.set_title(title, loc="left", fontsize=10)
+    if handles := axes.get_legend_handles_labels()[0]:
+        # Beside the plot, because a line that levels off at its failures may cross any corner.
+        cut = f"the first {LEGEND_ROWS_MAX} of {len(handles):,}" if len(handles) > LEGEND_ROWS_MAX else None
+        axes.legend(handles=handles[:LEGEND_ROWS_MAX], title=cut, title_fontsize=8, **LEGEND)
     return axes
 
 
-def _draw_tail(axes: Axes, ops: pd.DataFrame, by: str, all_ms: pd.Series[float], style: dict[str, Any]) -> None:
+def _draw_tail(axes: Axes, ops: pd.DataFrame, by: list[str], all_ms: pd.Series[float], style: dict[str, Any]) -> None:
     distribution = ecdf(ops, by)
     # The step that ends at a latency shows the share that took at least that long, so shift by one row.
     latencies_ms = distribution["latency_ms"].to_numpy()
@@ -674,7 +687,5 @@ def over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: 
         axes.grid(axis="y", color="#000000", alpha=0.08)
     axes.set_title(title, loc="left", fontsize=10, pad=labels_pt + 5, y=1)  # without `y`, each drawing searches for it
     if handles:
-        columns = math.ceil(len(handles) / LEGEND_ROWS_MAX)
-        style = {"frameon": False, "fontsize": 8, "labelspacing": 0.35, "borderaxespad": 0}
-        axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.01, 1), ncols=columns, **style)
+        axes.legend(handles=handles, ncols=math.ceil(len(handles) / LEGEND_ROWS_MAX), **LEGEND)
     return axes

@@ -55,8 +55,17 @@ from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
 from raft_actors.analysis.stats.parts import default_grouping, has_parts, meanings, slowest_operations
 from raft_actors.analysis.stats.replication import elections, rpc_latency, snapshots
-from raft_actors.analysis.stats.summary import QUANTILES, summary
-from raft_actors.analysis.wording import actor_name, byte_size, counted, fault_name, main_phase, number, percent
+from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
+from raft_actors.analysis.wording import (
+    THESE_RUNS_NOTE,
+    actor_name,
+    byte_size,
+    counted,
+    fault_name,
+    main_phase,
+    number,
+    percent,
+)
 from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.schema import ACTIVATION, COMMAND, SETUP_CLIENT
 
@@ -207,7 +216,8 @@ def _causes(run: Run) -> tuple[str, str]:
 
 def _by_fault(run: Run, title: str) -> str:
     by_fault = summary(run, "fault", include_failed="as_slowest")
-    return table(title, by_fault[["fault", "count", "failed_share", "rate", *QUANTILES, *WARNING]], BY_FAULT_NOTE)
+    columns = ["fault", "count", "failed_share", "rate", *QUANTILES, *BOUNDS, *WARNING]
+    return table(title, by_fault[columns], BY_FAULT_NOTE)
 
 
 def _violations(verdict: RunVerdict) -> Iterator[str]:
@@ -371,9 +381,11 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
         both = " against ".join(each or "-" for each in differing)
         findings.append(Finding("open", f"The runs had different conditions: {both}."))
     findings += [Finding("open", f"Run {name}: {sentence}.") for name, run in runs.items() for sentence in run.gaps]
+    note = f"low, high: the ratio's 95 % confidence interval. {RANKED_NOTE}"
+    note += "" if all(map(origin_of, runs.values())) else f" {THESE_RUNS_NOTE}"
     parts = [
         *map(headline, findings),
-        table("Latency and failures", differences.drop(columns="outage"), RANKED_NOTE),
+        table("Latency and failures", differences.drop(columns=["outage", "runs"]), note),
         picture("The slowest operations", plot_tails(runs).figure),
         *(picture(f"What happened: {name}", overview(run)) for name, run in runs.items()),
     ]
@@ -383,6 +395,8 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
 
 def _differences(differences: pd.DataFrame) -> Iterator[Finding]:
     """Yields a sentence for each verdict other than "no change": first those on failures, then those on latency."""
+    steps = " under “" + differences["fault"].astype(str) + "”" if "fault" in differences else ""
+    differences = differences.assign(op=differences["op"].astype(str) + steps)
     for row in differences.drop_duplicates("op").to_dict("records"):
         if (verdict := row["failure_verdict"]) != "no change":
             change = f"from {percent(row['one_failed_share'])} to {percent(row['other_failed_share'])}"

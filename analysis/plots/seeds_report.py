@@ -40,7 +40,7 @@ def write_seeds_report(
     parts = [
         command(line),
         headline(Finding(TONES[judgement], sentence)),
-        picture("", plot().figure, alt="The median and the range of the seeds"),
+        picture("", plot().figure, alt="The results of all seeds"),
         table("", with_ranges(results), note),
         table("Seeds", pd.DataFrame(seeds), SEEDS_NOTE),
     ]

@@ -22,7 +22,7 @@ from matplotlib.patheffects import withStroke
 
 from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.frames import key_columns
-from raft_actors.analysis.plots.figures import BAND, FAILURES, MARKERS, SERIES, axes_for, latency_axis, of_seeds
+from raft_actors.analysis.plots.figures import BAND, FAILURES, MARKERS, SERIES, axes_for, latency_axis
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.disturbances import BEHIND, DISTURBED
@@ -35,9 +35,9 @@ from raft_actors.analysis.stats.faults import (
     attached_sets,
     fault_sets,
 )
-from raft_actors.analysis.stats.seeds import ENDS, SEED, over_seeds
+from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.summary import QUANTILES, summary
-from raft_actors.analysis.wording import counted, number, percent
+from raft_actors.analysis.wording import bound_columns, counted, kinds_of, number, percent
 from raft_actors.errors import ConfigError
 
 DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
@@ -45,6 +45,9 @@ DASHES: Final[tuple[Any, ...]] = ("-", "--", ":")
 """The line of each quantile, where the colours tell the series apart."""
 ARROW: Final = r"$\uparrow$"
 LEGEND_CHARACTERS: Final = 26
+TITLE_CHARACTERS: Final = 110
+POOLED: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
+"""The columns of `ops` that the title and the pooled steps need."""
 HALO: Final = withStroke(linewidth=2.5, foreground="white")
 """Keeps a number legible where a line crosses it."""
 LABEL_PLACES: Final = (((0, -13), "center"), ((-2, 6), "right"), ((2, 9), "left"))
@@ -66,14 +69,15 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     """Plots p50, p90 and p99 of the latency, and the share of failures, against a parameter of the faults or steps.
 
     The numbers are those of `summary(run, by="fault", include_failed="as_slowest")`. So a failure ranks as slower than
-    every answer, and a quantile among the failures has an arrow at the top instead of a point. The time without the
-    fault is drawn at 0. If a whole run is passed, a step with a `warning` is shaded, and its evidence is written below.
+    every answer, and a quantile among the failures has an arrow at the top instead of a point. A band is the 95 %
+    confidence interval, and has a gap where the data give none. The time without the fault is drawn at 0. If a whole
+    run is passed, a step with a `warning` is shaded, and its evidence is written below.
 
     Steps are comparable only with the same target and under the same other faults. Each series of comparable steps gets
     its own colour. The title counts the operations that are in no series.
 
-    In a frame from `concat`, the runs that differ only in the key "seed" form one series: a line through their medians,
-    in a band from their lowest to their highest value. Any other key separates series, unless it is the `parameter`.
+    In a frame from `concat`, the runs that differ only in the key "seed" form one series, which pools their
+    operations. Any other key separates series, unless it is the `parameter`.
     If each run has one strength of a fault, as in a grid with the keys "drop" and "seed", the runs form one curve.
 
     Example:
@@ -106,7 +110,7 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
         for label, steps in islice(by_label.items(), len(SERIES))
     }
     seeds = {each.keys[SEED] for each in runs if SEED in each.keys}
-    series = {label: _medians(steps, parameter) if seeds else steps for label, steps in rows.items()}
+    series = {label: _pooled(runs, steps, parameter) if seeds else steps for label, steps in rows.items()}
     drawn = pd.concat(rows.values()).drop_duplicates(["run", "fault"])
 
     axes = axes_for(ax, run, height=INCHES) if isinstance(run, Run) else axes_for(ax, ops=run, height=INCHES)
@@ -117,14 +121,15 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     failures = axes.inset_axes((0, -FAILURES_HEIGHT - 0.06, 1, FAILURES_HEIGHT), sharex=axes)
     _draw_failures(failures, series, parameter)
     _draw_warnings(axes, failures, drawn.dropna(subset="warning"), parameter, is_alone=len(series) == 1)
-    title = f"Latency and failures of {counted(int(drawn['count'].sum()), 'operation')}"
+    kinds = kinds_of(_ops_of(runs, drawn, parameter))
+    title = f"Latency and failures of {drawn['count'].sum():,} {kinds}"
     if len(series) == 1 and (common := next(iter(series))):
         title += f", all with {_short(common)}"
     if seeds:
-        title += of_seeds(len(seeds))
+        title += f", from {counted(len(seeds), 'seed')}"
     if left_out := sum(each.table["count"].sum() for each in runs) - drawn["count"].sum():
         title += f" ({counted(int(left_out), 'other is', 'others are')} left out)"
-    axes.set_title(literal(title), loc="left", fontsize=10)
+    axes.set_title(literal(fill(title, TITLE_CHARACTERS)), loc="left", fontsize=10)
     return axes
 
 
@@ -141,18 +146,20 @@ class _SummarisedRun(NamedTuple):
     sets: FaultSets
     table: pd.DataFrame
     """Its `summary` by fault, with its position in the column `run`."""
+    ops: pd.DataFrame
 
 
 def _summarised_runs(source: Run | pd.DataFrame) -> Iterator[_SummarisedRun]:
     if isinstance(source, Run):
         run = replace(source, ops=source.ops.drop(columns="fault", errors="ignore"))  # a user may have renamed faults
-        yield _SummarisedRun({}, fault_sets(run), summary(run, "fault", include_failed="as_slowest").assign(run=0))
+        table = summary(run, "fault", include_failed="as_slowest").assign(run=0)
+        yield _SummarisedRun({}, fault_sets(run), table, run.ops.filter(POOLED))
         return
     ops = frame_of(source, "ops", "fault")
     for position, (label, rows) in enumerate(ops.groupby("run", observed=True) if "run" in ops else [(None, ops)]):
         keys = {name: rows[name].iloc[0] for name in key_columns(ops)}
         table = summary(rows, "fault", include_failed="as_slowest").assign(run=position, warning=None, evidence=None)
-        yield _SummarisedRun(keys, attached_sets(rows, label), table)
+        yield _SummarisedRun(keys, attached_sets(rows, label), table, rows.filter(POOLED))
 
 
 def _chosen_parameter(runs: Sequence[_SummarisedRun], given: str | None) -> str:
@@ -241,10 +248,19 @@ def _series_of(run: _SummarisedRun, parameter: str, swept: set[str]) -> Iterator
         yield ", ".join(parts), _steps(run.table, parameter, values)
 
 
-def _medians(steps: pd.DataFrame, parameter: str) -> pd.DataFrame:
-    """Returns a step for each value of the parameter, with the medians and the ranges of the seeds' steps."""
-    measures = [*DRAWN, "failed_share", *(name for name in DROPPED if name in steps and name != parameter)]
-    return over_seeds(steps, [parameter], measures).sort_values(parameter).assign(warning=None)
+def _ops_of(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str) -> pd.DataFrame:
+    """Returns the operations of these steps, with their run's position in `run`, and the parameter in `value`."""
+    return pd.concat(
+        runs[position].ops[runs[position].sets.of_ops == fault].assign(run=position, value=value)
+        for position, fault, value in steps[["run", "fault", parameter]].itertuples(index=False)
+    )
+
+
+def _pooled(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str) -> pd.DataFrame:
+    """Returns a step for each value of the parameter, of the operations of all seeds."""
+    table = summary(_ops_of(runs, steps, parameter), "value", include_failed="as_slowest")
+    shares = steps.filter(list(DROPPED)).groupby(steps[parameter].to_numpy()).first().reset_index(drop=True)
+    return table.assign(**{**shares, parameter: table["value"]}, warning=None)
 
 
 def _most_varied(sets: FaultSets) -> str | None:
@@ -340,7 +356,8 @@ def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: s
                 heights, at_the_top = [0.9 + 0.04 * position] * len(among_failures), axes.get_xaxis_transform()
                 axes.scatter(among_failures, heights, marker=ARROW, s=70, color=colour, transform=at_the_top)
                 has_arrows = True
-    known_ms = pd.concat(series.values()).filter(regex=f"^({'|'.join(DRAWN)})").melt()["value"].loc[lambda ms: ms > 0]
+    shown = [name for column in DRAWN for name in (column, *bound_columns(column))]
+    known_ms = pd.concat(series.values()).filter(shown).melt()["value"].loc[lambda ms: ms > 0]
     low_ms, high_ms = (known_ms.min(), known_ms.max()) if len(known_ms) else (1, 1000)
     span = max(10, high_ms / low_ms)
     # Leave space for the numbers, the arrows, and the mark of a simulation.
@@ -350,6 +367,8 @@ def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: s
     latency_axis(axes)
     warnings = pd.concat(series.values())["warning"].dropna().unique()
     shades = [Patch(color=SHADES[warning], label=warning) for warning in warnings]
+    if any(steps[bound_columns(column)[0]].count() for steps, column, _ in bands):
+        shades.insert(0, Patch(color="#666666", label="95 % confidence\ninterval", **BAND))
     entries = [*_legend_entries(list(series), has_arrows), *shades]
     axes.legend(handles=entries, loc="upper left", bbox_to_anchor=(1.01, 1), frameon=False, fontsize=9)
     axes.grid(color="#000000", alpha=0.08)
@@ -357,12 +376,11 @@ def _draw_latencies(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: s
 
 
 def _draw_band(axes: Axes, steps: pd.DataFrame, parameter: str, column: str, colour: str) -> None:
-    """Shades the range of the seeds, if there are any. The band reaches the top where a seed is among the failures."""
-    ends = steps.filter([column + suffix for suffix in ENDS])
-    if not ends.empty:
-        lowest, highest = ends.iloc[:, 0], ends.iloc[:, 1].fillna(axes.get_ylim()[1])
-        axes.fill_between(steps[parameter], lowest, highest, color=colour, **BAND)
-        axes.vlines(steps[parameter], lowest, highest, color=colour, linewidth=0.7)  # a lone step has no area
+    """Shades the confidence interval. The band reaches the top where its upper bound is among the failures."""
+    low, high = (steps[name] for name in bound_columns(column))
+    high = high.fillna(axes.get_ylim()[1]).where(low.notna())
+    axes.fill_between(steps[parameter], low, high, color=colour, **BAND)
+    axes.vlines(steps[parameter], low, high, color=colour, linewidth=0.7)  # a lone step has no area
 
 
 def _write_numbers(axes: Axes, points: pd.DataFrame, colour: str, position: int) -> None:
@@ -393,10 +411,9 @@ def _draw_failures(axes: Axes, series: Mapping[str, pd.DataFrame], parameter: st
     colours = [FAILURES["unknown"]] if len(series) == 1 else SERIES
     for steps, colour in zip(series.values(), colours, strict=False):
         axes.plot(steps[parameter], steps["failed_share"], color=colour, marker="X", clip_on=False)
-        _draw_band(axes, steps, parameter, "failed_share", colour)
     steps = pd.concat(series.values())
     values, shares = steps[parameter], steps["failed_share"]
-    top = max(0.01, steps.filter(like="failed_share").to_numpy().max(initial=0))
+    top = max(0.01, shares.to_numpy().max(initial=0))
     axes.set_ylim(0, 1.4 * top)
     axes.set_yticks([0, top], [percent(0), percent(top)])
     if len(series) == 1 and len(steps) <= LABELLED_STEPS_MAX:

@@ -2,15 +2,9 @@
 
 It does not check that both runs had the same machine and settings.
 
-Latencies are not independent: a slow disk slows down all operations of a second, and often those of the following
-seconds. So the error of a quantile is estimated with a *block bootstrap* (Efron):
-
-1. Cut each run into `BLOCKS` blocks of whole seconds.
-2. Make `DRAWS` *draws*. A draw picks `BLOCKS` blocks at random, with repetition, and computes their quantile.
-3. The spread of these quantiles is the standard error.
-
-That spread is itself estimated from few blocks, so the confidence interval uses Student's t. The interval is wide
-enough for all rows of a table together (Bonferroni): two runs of the same setup differ in no row in 95 of 100 tables.
+Each quantile has the confidence interval of `summary` (confidence.py). The interval of the ratio follows from the two,
+by Zou and Donner's MOVER on their logarithms. A difference must also hold if all rows of the table share the
+significance level (Bonferroni), so that two runs of the same setup differ in no row in 95 of 100 tables.
 
 An interval that contains 1 does not show that the runs are alike: 0.5 to 60 contains 1 too. So "no change" needs an
 interval within `TOLERANCE`, and a wider interval means "cannot tell".
@@ -23,25 +17,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pandas as pd
 
+from raft_actors.analysis.arguments import frame_of
+from raft_actors.analysis.frames import selected
 from raft_actors.analysis.run import Run, with_cache
+from raft_actors.analysis.stats.confidence import ERRORS, SECONDS_MIN, Estimate, Samples, normal, stable_order, student
 from raft_actors.analysis.stats.failures import is_failure, ranked_latencies
+from raft_actors.analysis.stats.faults import NO_FAULT
 from raft_actors.analysis.stats.gaps import Gaps, Outage, end_of, gaps_of_run
 from raft_actors.analysis.stats.outages import OPS_COLUMNS, describe_outages
-from raft_actors.analysis.stats.ranks import is_enough, rank
+from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.summary import grouped_ops
 from raft_actors.common.checks import SHARE, checked, each
 from raft_actors.errors import ConfigError
 from raft_actors.recording.schema import WRITE_OPS
 
-DRAWS: Final = 400
-ERRORS: Final = 0.05
-"""Significance level: the fraction of tables that may report a difference where there is none."""
 QUANTILES: Final = (0.5, 0.99)
 TOLERANCE: Final = 1.25
 """The largest factor, up or down, that "no change" leaves possible."""
@@ -52,28 +46,30 @@ LATENCY_MS_MIN: Final = 1e-6
 """A latency of 0 has no logarithm, and counts as one tick of the run's clock."""
 COLUMNS: Final = ("quantile", "one_ms", "other_ms", "ratio", "low", "high", "verdict")
 FAILURE_COLUMNS: Final = ("one_failed_share", "other_failed_share", "failure_verdict")
-BLOCKS: Final = 5
-"""Blocks of each run. With fewer seconds than that there is no verdict; `_student` holds for this number alone."""
 
 
 @checked(quantiles=each(SHARE))
 def compare(
-    one: Run | pd.DataFrame, other: Run | pd.DataFrame, *, by: str = "op", quantiles: Sequence[float] = QUANTILES
+    one: Run | pd.DataFrame,
+    other: Run | pd.DataFrame,
+    *,
+    by: str | Sequence[str] | None = None,
+    quantiles: Sequence[float] = QUANTILES,
 ) -> pd.DataFrame:
     """Compares latency and failures: a row per quantile and per value of `by` that both runs have.
 
     A failure ranks as slower than every answer. A rejection such as a version mismatch is an answer.
 
     Columns: `by`, quantile, one_ms, other_ms (NaN among the failures, or with too few operations), ratio (other / one),
-    low and high (95 % confidence bounds of the ratio, for all rows jointly), and the verdict on `other`:
+    low and high (the ratio's 95 % confidence interval), and the verdict on `other`:
 
-    - "slower" or "faster": the interval excludes 1. Or only one run has the quantile among its failures, and that run
-      has significantly more failures.
+    - "slower" or "faster": the interval excludes 1, even if it is widened to hold for all rows at once. Or only one run
+      has the quantile among its failures, and that run has significantly more failures.
     - "more failures": `other` is not "slower", but has significantly more failures. This overrules the next three, and
       "faster".
-    - "no change": the interval contains 1, and stays within a factor of 1.25, or of 2 for quantiles above 0.9.
-    - "cannot tell": the interval contains 1 and is wider, or reaches into the failures. Record longer runs.
-    - "too short": a run has fewer than five seconds with such operations, or too few operations for this quantile.
+    - "no change": no difference is shown, and the interval is within a factor of 1.25; of 2 for quantiles above 0.9.
+    - "cannot tell": the interval is wider, or reaches into the failures. Record longer runs.
+    - "too short": a run is too short for this quantile to have an interval in `summary`.
     - "outage": replaces the last two if outages have raised the quantile in one run only, beyond the other run's.
 
     outage: describes the outages that have raised the quantile by more than the factor of "no change", as in "run other
@@ -82,10 +78,14 @@ def compare(
     one_failed_share, other_failed_share: the fractions of the operations that got no answer. failure_verdict compares
     them: "more failures", "fewer failures", "no change" (within a factor of 1.25, or none at all), or "cannot tell".
 
+    runs: the number of runs on the side that has fewer. Below five, a verdict holds only for these very runs, because
+    runs on Ray also differ by chance. To judge a change, pass five runs or more of each side, joined by `concat`.
+
     Args:
-        one: The baseline: a run, or its `ops`.
-        other: The run that is compared with it, or its `ops`.
-        by: The column to group by.
+        one: The baseline: a run, its `ops`, or those of several runs from `concat`.
+        other: What is compared with it, in any of these forms.
+        by: The column or columns to group by, as in `summary`. By default "op", and for two sweeps "fault" too: if both
+            sides have the same two or more sets of faults, each for five seconds or more.
         quantiles: The quantiles, each from 0 to 1.
 
     Raises:
@@ -93,25 +93,40 @@ def compare(
             no value in that column.
     """
     one, other = (with_cache(each) if isinstance(each, Run) else each for each in (one, other))
-    ones, others = _samples(one, by), _samples(other, by)
-    pairs = {name: (ones[name], others[name]) for name in sorted(ones.keys() & others.keys(), key=str)}
+    by = _default_grouping(one, other) if by is None else list(dict.fromkeys([by] if isinstance(by, str) else by))
+    ones, others = _samples(one, by, quantiles), _samples(other, by, quantiles)
+    pairs = {key: (ones[key], others[key]) for key in ones if key in others}
     # All tests of the table share the significance level equally.
-    test_count = sum(all(each.has_enough(share) for each in pair) for pair in pairs.values() for share in quantiles)
+    test_count = sum(all(each.has_bounds(share) for each in pair) for pair in pairs.values() for share in quantiles)
     test_count += sum(any(each.failed_share for each in pair) for pair in pairs.values())
-    critical_value = _student(ERRORS / max(1, test_count))
+    errors = ERRORS / max(1, test_count)
     rows = []
-    for name, (first, second) in pairs.items():
-        failure_verdict = _compare_failures(first, second, critical_value)
+    for key, (first, second) in pairs.items():
+        failure_verdict = _compare_failures(first, second, errors)
         for share in quantiles:
-            latency = _compare_quantile(first, second, share, critical_value, failure_verdict)
+            latency = _compare_quantile(first, second, share, errors, failure_verdict)
             outage = "; ".join(
                 f"run {label} had {describe_outages(sample.outages, source if isinstance(source, Run) else None)}"
                 for label, sample, source in (("one", first, one), ("other", second, other))
                 if sample.is_raised_by_outages(share)
             )
             failures = first.failed_share, second.failed_share, failure_verdict
-            rows.append((name, share, *latency, *failures, outage or None))
-    return pd.DataFrame(rows, columns=[by, *COLUMNS, *FAILURE_COLUMNS, "outage"]).astype({"outage": "string"})
+            rows.append((*key, share, *latency, *failures, outage or None, min(first.run_count, second.run_count)))
+    return pd.DataFrame(rows, columns=[*by, *COLUMNS, *FAILURE_COLUMNS, "outage", "runs"]).astype({"outage": "string"})
+
+
+def _default_grouping(*sources: Run | pd.DataFrame) -> list[str]:
+    """Two sweeps are compared step by step, because a quantile of all steps together describes none of them."""
+    steps = []
+    for ops in (frame_of(source, "ops", "t_invoke") for source in sources):
+        if "fault" not in ops:
+            return ["op"]
+        seconds = (ops["t_invoke"] // 10**9).groupby(ops["fault"], observed=True).nunique()
+        seconds = seconds.drop(NO_FAULT, errors="ignore")
+        if len(seconds) < 2 or seconds.min() < SECONDS_MIN:
+            return ["op"]
+        steps.append({*seconds.index})
+    return ["op", "fault"] if steps[0] == steps[1] else ["op"]
 
 
 def _tolerance(share: float) -> float:
@@ -119,31 +134,39 @@ def _tolerance(share: float) -> float:
 
 
 def _compare_quantile(
-    one: _Sample, other: _Sample, share: float, critical_value: float, failure_verdict: str
+    one: _Sample, other: _Sample, share: float, errors: float, failure_verdict: str
 ) -> tuple[float, float, float, float, float, str]:
     """Returns one_ms, other_ms, ratio, low, high and the verdict."""
     one_ranked, other_ranked = one.quantile(share), other.quantile(share)
     one_ms, other_ms = (math.nan if ms == math.inf else ms for ms in (one_ranked, other_ranked))
     ratio = other_ms / one_ms
-    # The errors are those of logarithms, so the margin is a factor.
-    margin = float(np.exp(critical_value * math.hypot(one.error(share, seed=0), other.error(share, seed=1))))
-    low, high = ratio / margin, ratio * margin
+    down, up = _margins(one.estimates[share], other.estimates[share])
+    low, high = ratio * math.exp(-down), ratio * math.exp(up)
+    change, widening = math.log(ratio), normal(errors) / normal(ERRORS)
     tolerance = _tolerance(share)
-    if low > 1 or (one_ranked < other_ranked == math.inf and failure_verdict == "more failures"):
+    if change > widening * down or (one_ranked < other_ranked == math.inf and failure_verdict == "more failures"):
         verdict = "slower"
     elif failure_verdict == "more failures":
         verdict = failure_verdict
-    elif high < 1 or (other_ranked < one_ranked == math.inf and failure_verdict == "fewer failures"):
+    elif -change > widening * up or (other_ranked < one_ranked == math.inf and failure_verdict == "fewer failures"):
         verdict = "faster"
     elif _differ_by_outages(one, other, share):
         verdict = "outage"
-    elif not (one.has_enough(share) and other.has_enough(share)):
+    elif one.is_too_short(share) or other.is_too_short(share):
         verdict = "too short"
     elif low >= 1 / tolerance and high <= tolerance:
         verdict = "no change"
     else:
         verdict = "cannot tell"
-    return one_ms, other_ms, ratio, low, high, verdict
+    return one_ms, other_ms, ratio, low or math.nan, math.nan if high == math.inf else high, verdict
+
+
+def _margins(one: Estimate, other: Estimate) -> tuple[float, float]:
+    """Returns how far the logarithm of other / one may be too high, and too low; NaN without both intervals."""
+    if math.isnan(one.low) or math.isnan(other.low):
+        return math.nan, math.nan
+    down = math.hypot(math.log(other.ms / other.low), math.log(one.high / one.ms))
+    return down, math.hypot(math.log(other.high / other.ms), math.log(one.ms / one.low))
 
 
 def _differ_by_outages(one: _Sample, other: _Sample, share: float) -> bool:
@@ -152,7 +175,7 @@ def _differ_by_outages(one: _Sample, other: _Sample, share: float) -> bool:
     return is_far_apart and slower.is_raised_by_outages(share) and not faster.is_raised_by_outages(share)
 
 
-def _compare_failures(one: _Sample, other: _Sample, critical_value: float) -> str:
+def _compare_failures(one: _Sample, other: _Sample, errors: float) -> str:
     """Tests whether chance explains the difference between the shares of failures.
 
     An outage makes many operations fail together, so the binomial standard error can be too small. The test therefore
@@ -160,31 +183,47 @@ def _compare_failures(one: _Sample, other: _Sample, critical_value: float) -> st
     because a long outage would widen the confidence interval enough to hide that outage.
     """
     better, worse = sorted((one, other), key=lambda each: each.failed_share)
-    pooled = (one.failed_share * one.count + other.failed_share * other.count) / (one.count + other.count)
-    error_if_independent = math.sqrt(pooled * (1 - pooled) * (1 / one.count + 1 / other.count))
+    pooled = (one.failed_share * one.size + other.failed_share * other.size) / (one.size + other.size)
+    error_if_independent = math.sqrt(pooled * (1 - pooled) * (1 / one.size + 1 / other.size))
+    critical_value = student(errors, better.block_count - 1)
     margin = critical_value * max(error_if_independent, math.sqrt(2) * better.failed_share_error)
     if worse.failed_share - margin > better.failed_share:
         return "more failures" if worse is other else "fewer failures"
     return "no change" if worse.failed_share + margin <= TOLERANCE * better.failed_share else "cannot tell"
 
 
-def _student(errors: float) -> float:
-    """Returns Student's two-sided critical value at level `errors`, for four degrees of freedom (Shaw 2006)."""
-    root = math.sqrt(errors * (2 - errors))
-    return 2 * math.sqrt(math.cos(math.acos(root) / 3) / root - 1)
-
-
-def _samples(run: Run | pd.DataFrame, by: str) -> dict[Any, _Sample]:
+def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float]) -> dict[tuple[Any, ...], _Sample]:
+    """Returns the sample of each group, by its values of `by`."""
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
-    ranked = ops[[by, "t_invoke"]].assign(latency_ms=ranked_latencies(ops).clip(lower=LATENCY_MS_MIN))
-    if count := (ranked[by].isna() & is_failure(ops)).sum():
-        raise ConfigError(
-            f"{count:,} operations failed and have no {by!r}, so the comparison would leave them out: compare by='op', "
-            f"or pass `run.ops.dropna(subset={by!r})`"
+    for name in by:
+        if count := (ops[name].isna() & is_failure(ops)).sum():
+            raise ConfigError(
+                f"{count:,} operations failed and have no {name!r}, so the comparison would leave them out: compare "
+                f"by='op', or pass `run.ops.dropna(subset={name!r})`"
+            )
+    ops = selected(ops, ops[by].notna().all(axis="columns") & ranked_latencies(ops).notna())
+    groups, outages = ops.groupby(by, observed=True), _outages(run)
+    keys, numbers = groups.size().index.to_frame().itertuples(index=False, name=None), groups.ngroup().to_numpy()
+    ranked = ranked_latencies(ops).clip(lower=LATENCY_MS_MIN).to_numpy("float64")
+    samples = Samples(ops, ranked, numbers, len(np.bincount(numbers)))
+    estimates = {share: np.column_stack(samples.estimate(share)).tolist() for share in quantiles}
+    failed_errors = samples.count_error(np.isinf(samples.latencies))
+    met = _first_met(ops, outages) if outages else np.full(len(ops), -1)
+    by_group = np.split(stable_order(numbers), np.cumsum(samples.counts))[:-1]
+    return {
+        key: _Sample(
+            estimates={share: Estimate(*estimates[share][number]) for share in quantiles},
+            size=len(rows),
+            run_count=samples.run_counts[number],
+            block_count=int(samples.block_counts[number]),
+            is_long=samples.is_long[number],
+            failed_share=float(np.isinf(ranked[rows]).mean()),
+            failed_share_error=failed_errors[number] / len(rows),
+            outages=[outages[position] for position in np.unique(met[rows]) if position >= 0],
+            outside_outages=np.sort(ranked[rows][met[rows] < 0]),
         )
-    outages = _outages(run)
-    ranked["met_outage"] = _first_met(ops, outages) if outages else -1
-    return {name: _Sample(rows, outages) for name, rows in ranked.dropna().groupby(by, observed=True)}
+        for number, (key, rows) in enumerate(zip(keys, by_group, strict=True))
+    }
 
 
 def _outages(source: Run | pd.DataFrame) -> list[Outage]:
@@ -204,71 +243,36 @@ def _first_met(ops: pd.DataFrame, outages: Sequence[Outage]) -> Any:
     return np.where(next_to_end < np.searchsorted(begins, ended), next_to_end, -1)
 
 
-@cache
-def _draws(seed: int) -> tuple[Any, Any]:
-    """Returns the bootstrap's distinct draws, and which of them each draw is. Five blocks allow only 126."""
-    draws = np.random.default_rng(seed).multinomial(BLOCKS, np.full(BLOCKS, 1 / BLOCKS), size=DRAWS)
-    distinct, picks = np.unique(draws, axis=0, return_inverse=True)
-    return distinct, picks.ravel()
+class _Sample(NamedTuple):
+    """A group of operations, on one side of the comparison."""
 
-
-class _Sample:
-    """The sorted latencies of the selected operations of one run: the input of the block bootstrap."""
-
-    def __init__(self, ops: pd.DataFrame, outages: Sequence[Outage]) -> None:
-        ordered = ops.sort_values("latency_ms")
-        self._latencies: Any = ordered["latency_ms"].to_numpy(dtype="float64")
-        met = ordered["met_outage"].to_numpy()
-        self.outages = [outages[position] for position in np.unique(met[met >= 0])]
-        """The outages that these operations have met."""
-        self._outside_outages: Any = self._latencies[met < 0]
-        seconds, second_of = np.unique(ordered["t_invoke"].to_numpy() // 10**9, return_inverse=True)
-        self._is_short = len(seconds) < BLOCKS
-        block_of = second_of * BLOCKS // len(seconds)
-        self._counts_up_to: Any = np.array([np.cumsum(block_of == block) for block in range(BLOCKS)])
-        """Element [b, i] is how many of the latencies 0 to i are in block b."""
-        has_failed = pd.Series(np.isinf(self._latencies))
-        self.count = len(has_failed)
-        self.failed_share = float(has_failed.mean())
-        by_block = has_failed.groupby(block_of).mean().to_numpy(dtype="float64")
-        self.failed_share_error = float(by_block.std() / math.sqrt(max(1, len(by_block) - 1)))
-        """The standard error of `failed_share`, from the differences between the blocks."""
-
-    def has_enough(self, share: float) -> bool:
-        """Whether there are enough seconds and operations to estimate this quantile's error."""
-        return not self._is_short and bool(is_enough(self.count, share))
+    estimates: dict[float, Estimate]
+    size: int
+    run_count: int
+    block_count: int
+    is_long: bool
+    """Whether it has enough seconds for a confidence interval."""
+    failed_share: float
+    failed_share_error: float
+    """The standard error of `failed_share`, from the differences between the blocks."""
+    outages: list[Outage]
+    """The outages that these operations have met."""
+    outside_outages: Any
+    """The sorted latencies of the operations that met none."""
 
     def quantile(self, share: float) -> float:
         """Returns the latency at this quantile, in ms; infinity among the failures; NaN with too few operations."""
-        if not is_enough(len(self._latencies), share):
-            return math.nan
-        return float(self._quantile_of_draws(np.ones((1, BLOCKS), dtype="int64"), share)[0])
+        return float(self.estimates[share].ms)
+
+    def has_bounds(self, share: float) -> bool:
+        return not math.isnan(self.estimates[share].low)
+
+    def is_too_short(self, share: float) -> bool:
+        """Whether more data would give the quantile an interval. They would not if it is among the failures."""
+        return not (self.has_bounds(share) or (self.is_long and self.quantile(share) == math.inf))
 
     def is_raised_by_outages(self, share: float) -> bool:
         """Whether the quantile exceeds, by more than the tolerance, that of the operations that met no outage."""
-        others = self._outside_outages
+        others = self.outside_outages
         usual_ms = others[int(rank(len(others), share))] if len(others) else 0
         return bool(self.outages and self.quantile(share) > _tolerance(share) * usual_ms)
-
-    def error(self, share: float, seed: int) -> float:
-        """Returns the standard error of the quantile's logarithm; NaN with too little data, or near the failures."""
-        if not self.has_enough(share):
-            return math.nan
-        distinct, picks = _draws(seed)
-        drawn_ms = self._quantile_of_draws(distinct, share)[picks]
-        if np.isinf(drawn_ms).any():
-            return math.nan
-        return float(np.log(drawn_ms).std() * math.sqrt(BLOCKS / (BLOCKS - 1)))
-
-    def _quantile_of_draws(self, draws: Any, share: float) -> Any:
-        """Returns the `share` quantile of each draw. A draw says how often each block was picked: [2, 0, 1, 1, 1].
-
-        Bisects, in all draws at once, for the lowest latency at which the draw's count reaches the wanted rank.
-        """
-        wanted_rank = np.round(share * (draws @ self._counts_up_to[:, -1]), 6)  # as in `quantiles_by`
-        low, high = np.zeros(len(draws), dtype="int64"), np.full(len(draws), len(self._latencies) - 1)
-        while (low < high).any():
-            middle = (low + high) // 2
-            reaches_rank = (draws * self._counts_up_to[:, middle].T).sum(axis=1) >= wanted_rank
-            low, high = np.where(reaches_rank, low, middle + 1), np.where(reaches_rank, middle, high)
-        return self._latencies[low]

@@ -25,12 +25,12 @@ from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.frames import detail, events_of
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import is_failure
-from raft_actors.analysis.stats.faults import measured_ops
+from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, attached_sets, measured_ops
 from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
-from raft_actors.analysis.stats.summary import grouped_ops
+from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.wording import counted, duration
-from raft_actors.errors import ConfigError, RunError
+from raft_actors.errors import RunError, WrongArgumentType
 from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
 
 CAUSES: Final = {
@@ -76,7 +76,7 @@ _POSITIONS: Final = {cause: position for position, cause in enumerate(CAUSES)}
 
 
 @cached
-def explain(run: Run) -> pd.DataFrame:
+def explain(run: Run | pd.DataFrame) -> pd.DataFrame:
     """Returns each operation's latency in parts that add up, and its cause.
 
     Example:
@@ -92,15 +92,22 @@ def explain(run: Run) -> pd.DataFrame:
     or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
 
     Args:
-        run: A run, from `load_run`.
+        run: A run, from `load_run`; or the operations of runs from `concat`, which you may filter first.
 
     Returns:
-        A frame with the index of `run.ops`, and the columns `latency_ms`, `cause` and the parts.
+        A frame with the index of the operations, and the columns `latency_ms`, `cause` and the parts.
 
     Raises:
         RunError: The run was recorded by release 2.3 or earlier.
-        ConfigError: `run` is not a run, or was loaded without a column that is needed.
+        ConfigError: `run` is neither a run nor a frame from `concat`, or lacks a column that is needed.
     """
+    if isinstance(run, pd.DataFrame):
+        if not {*(columns := ["latency_ms", "cause", *COLUMNS.values()])} <= {*run}:
+            raise WrongArgumentType(
+                "the frame lacks the parts of its latencies: pass the whole run, or a frame from `analysis.concat` of "
+                "runs that were recorded after release 2.3"
+            )
+        return run[columns]
     ops = frame_of(require_parts(run), "ops", *_RECORDED)
     entries = _entries_of(ops, run.logs)
     parts = _divide(run, entries)
@@ -348,22 +355,22 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
 # -- tables ------------------------------------------------------------------------------------------------------------
 
 
-def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
+def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     """Returns a row for each `group` of operations and each `band` of `BANDS`, with the `count` of the band's
-    operations, their mean latency and parts, and their `cause`. A failure has its own latency.
+    operations, their mean latency and parts, and their `cause`. A failure has its own latency. A `baseline` group has
+    met no fault.
 
     The cause is the largest of the mean parts. If that is one of `WAITS`, it is the cause of most of the band's time.
     """
     parts = explain(run)
-    ops, by = grouped_ops(run, by)
-    by = list(dict.fromkeys(by))
-    if not by:
-        raise ConfigError("a breakdown needs at least one column to group by: pass one, such as by='op'")
-    ops = ops.loc[(ops["client"] != SETUP_CLIENT) & ops["latency_ms"].notna(), by]
+    ops, by = grouped_ops(run, by, "client", "status")
+    parts = parts.loc[ops.index] if isinstance(run, Run) else explain(ops)
+    is_shown = (ops["client"] != SETUP_CLIENT).to_numpy() & parts["cause"].notna().to_numpy()
+    ops, parts = (each[is_shown].reset_index(drop=True) for each in (ops, parts))
     groups = ops.groupby(by, observed=True, dropna=False)
-    names = [", ".join(map(str, key)) for key in groups.size().index.to_frame().itertuples(index=False)]
-    numbers = groups.ngroup()
-    latencies_ms, has_failed = parts.loc[ops.index, "latency_ms"], is_failure(run.ops).loc[ops.index]
+    names, numbers = group_names(groups), groups.ngroup()
+    latencies_ms, has_failed = parts["latency_ms"], is_failure(ops)
+    is_baseline = _is_baseline(ops).groupby(numbers).all()
     tables = []
     for band in BANDS:
         chosen = numbers[_is_in_band(band, latencies_ms, has_failed, numbers)]
@@ -373,9 +380,18 @@ def breakdown(run: Run, by: str | Sequence[str]) -> pd.DataFrame:
         means = rows.drop(columns="cause").groupby("number").mean()
         largest = largest_parts(means)
         causes = causes.astype(object).where(largest.isin(WAITS), largest)
-        tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes))
+        tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes).join(is_baseline))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
-    return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values()]]
+    return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values(), "baseline"]]
+
+
+def _is_baseline(ops: pd.DataFrame) -> pd.Series[bool]:
+    """Marks the operations that met no fault, or only faults of strength 0."""
+    harmless = [NO_FAULT]
+    for name, faults in attached_sets(ops).by_name.items() if "fault" in ops else ():
+        amounts = [[value for key, value in each.parameters.items() if AMOUNT.fullmatch(key)] for each in faults]
+        harmless += [name] if all(each and not any(each) for each in amounts) else []
+    return pd.Series(ops["fault"].isin(harmless) if "fault" in ops else True, ops.index, name="baseline")
 
 
 def _is_in_band(

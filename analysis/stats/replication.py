@@ -12,9 +12,10 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of
+from raft_actors.analysis.frame_builder import exportable
 from raft_actors.analysis.frames import detail, events_of, typed_table
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.summary import quantiles_by
+from raft_actors.analysis.stats.summary import quantiles_by, with_parameters
 from raft_actors.common.checks import checked
 
 CANDIDATES: Final = ("pre_candidate", "candidate")
@@ -117,19 +118,21 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
 
     Args:
         rpcs: A run, or its `rpcs`.
-        by: The column or columns to group by.
+        by: The column or columns to group by, or parameters of the faults, such as "drop_request".
 
     Raises:
         ConfigError: `rpcs` does not have a column of `by`.
     """
-    rpcs = frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms")
+    rpcs = with_parameters(
+        frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms"), [by] if isinstance(by, str) else by
+    )
     by = columns_of(rpcs, by, "rpcs")
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "late", "dropped", "unavailable")}
     groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, observed=True, dropna=False, sort=True)
     table = groups[[*outcomes, "bytes"]].sum()
     table.insert(0, "count", groups.size())
     quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"] | outcomes["late"]), groups.ngroup(), len(table))
-    return table.reset_index().assign(**quantiles)
+    return exportable(table.reset_index()).assign(**quantiles)
 
 
 def batch_sizes(rpcs: Run | pd.DataFrame) -> pd.DataFrame:

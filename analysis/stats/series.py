@@ -19,7 +19,7 @@ from raft_actors.analysis.arguments import frame_of, positive_time_span
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.failures import is_answered, is_failure, ranked_latencies
 from raft_actors.analysis.stats.gaps import Outage, end_of
-from raft_actors.analysis.stats.summary import grouped_ops, quantiles_by
+from raft_actors.analysis.stats.summary import group_names, grouped_ops, quantiles_by
 from raft_actors.common.checks import SHARE, checked, each
 
 QUANTILES: Final = (0.5, 0.9, 0.99, 0.999)
@@ -27,7 +27,7 @@ TIMES: Final = ("t_invoke", "t_return", "time")
 
 
 @checked(window=positive_time_span)
-def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> pd.DataFrame:
+def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str | Sequence[str] = "status") -> pd.DataFrame:
     """Returns the operations that ended per second: a row per window, by its end (UTC), a column per value of `by`.
 
     An operation that never returned is counted at its invocation. Empty windows show 0. The first and the last window
@@ -36,14 +36,16 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str = "status") -> 
     Args:
         ops: A run, or its `ops`.
         window: Length of a window, as pandas writes it: "1s", "100ms".
-        by: The column to group by.
+        by: The column or columns to group by. Of several, each combination gets a column, such as "put, ok".
 
     Raises:
         ConfigError: The data is neither a run nor a frame. Or `ops` does not have a column of `by`.
     """
-    ops, _ = grouped_ops(ops, by, *TIMES)
+    ops, by = grouped_ops(ops, by, *TIMES)
     ended, edges, index = _regular_windows(ops, window)
-    return rate_between(edges, ended, ops[by]).set_axis(index)
+    groups = ops.groupby(by, observed=True, dropna=False)
+    names = ops[by[0]] if len(by) == 1 else groups.ngroup().map(dict(enumerate(group_names(groups))))
+    return rate_between(edges, ended, names).set_axis(index)
 
 
 @checked(window=positive_time_span, quantiles=each(SHARE))
