@@ -249,7 +249,7 @@ def _names(column: Column, values: Any) -> Any:
     code_of = {name: code for code, name in enumerate(categories)}
     codes = np.array([code_of.get(name, -1) for name in (*names, None)], np.min_scalar_type(-len(categories)))
     dtype = _declared_dtype(column) if column.values else _categorical_dtype(column, categories)
-    kind = NodeNames if column.is_node else pd.Categorical
+    kind: Any = NodeNames if column.is_node else pd.Categorical
     return kind.from_codes(codes[indexes], dtype=dtype, validate=False)
 
 

@@ -250,10 +250,11 @@ def _series_of(run: _SummarisedRun, parameter: str, swept: set[str]) -> Iterator
 
 def _ops_of(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str) -> pd.DataFrame:
     """Returns the operations of these steps, with their run's position in `run`, and the parameter in `value`."""
-    return pd.concat(
+    ops: pd.DataFrame = pd.concat(
         runs[position].ops[runs[position].sets.of_ops == fault].assign(run=position, value=value)
         for position, fault, value in steps[["run", "fault", parameter]].itertuples(index=False)
     )
+    return ops
 
 
 def _pooled(runs: Sequence[_SummarisedRun], steps: pd.DataFrame, parameter: str) -> pd.DataFrame:

@@ -25,7 +25,16 @@ import pandas as pd
 from raft_actors.analysis.arguments import frame_of
 from raft_actors.analysis.frames import selected
 from raft_actors.analysis.run import Run, with_cache
-from raft_actors.analysis.stats.confidence import ERRORS, SECONDS_MIN, Estimate, Samples, normal, stable_order, student
+from raft_actors.analysis.stats.confidence import (
+    ERRORS,
+    RUNS_MIN,
+    SECONDS_MIN,
+    Estimate,
+    Samples,
+    normal,
+    stable_order,
+    student,
+)
 from raft_actors.analysis.stats.failures import is_failure, ranked_latencies
 from raft_actors.analysis.stats.faults import NO_FAULT
 from raft_actors.analysis.stats.gaps import Gaps, Outage, end_of, gaps_of_run
@@ -143,6 +152,8 @@ def _compare_quantile(
     down, up = _margins(one.estimates[share], other.estimates[share])
     low, high = ratio * math.exp(-down), ratio * math.exp(up)
     change, widening = math.log(ratio), normal(errors) / normal(ERRORS)
+    if min(one.run_count, other.run_count) < RUNS_MIN:
+        widening *= math.sqrt(2)  # a slow spell may span a run's neighbouring blocks, so they count as half as many
     tolerance = _tolerance(share)
     if change > widening * down or (one_ranked < other_ranked == math.inf and failure_verdict == "more failures"):
         verdict = "slower"

@@ -106,7 +106,9 @@ class Samples:
         block_counts, positions = np.unique(self.block_counts, return_inverse=True)
         critical = np.array([student(ERRORS, count - 1) for count in block_counts.tolist()])[positions]
         deviation = math.sqrt(share * (1 - share))
-        error = self.count_error(self.latencies > np.repeat(ms, counts))
+        # Many latencies may equal the quantile, as in a simulation. They may count on either side of it.
+        of_rows = np.repeat(ms, counts)
+        error = np.maximum(self.count_error(self.latencies > of_rows), self.count_error(self.latencies >= of_rows))
         margin = np.maximum(critical * error, normal(ERRORS) * deviation * np.sqrt(counts))
         # The count of slower operations is skewed, so the margin is applied to the arcsine of their share.
         angle, turn = math.asin(math.sqrt(share)), margin / (2 * deviation * np.maximum(counts, 1))

@@ -123,9 +123,7 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     Raises:
         ConfigError: `rpcs` does not have a column of `by`.
     """
-    rpcs = with_parameters(
-        frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms"), [by] if isinstance(by, str) else by
-    )
+    rpcs = with_parameters(frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms"), by)
     by = columns_of(rpcs, by, "rpcs")
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "late", "dropped", "unavailable")}
     groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, observed=True, dropna=False, sort=True)

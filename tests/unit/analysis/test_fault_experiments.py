@@ -110,7 +110,7 @@ class TestNoChangeNeedsEvidence:
         return run_of([each for second, ms in enumerate(ms_by_second) for each in steady(second, second + 1, ms)])
 
     def test_a_tail_has_a_wider_tolerance_than_the_median(self) -> None:
-        run = self.scattered(10, 11, 12, 13, 14)
+        run = run_of([op(at / 100, 1000 / (10 + at * 377 % 1000)) for at in range(1000)])
         found = analysis.compare(run, run, quantiles=[0.9, 0.99])
         assert found["high"].between(1.25, 2).all()
         assert found["verdict"].tolist() == ["cannot tell", "no change"]

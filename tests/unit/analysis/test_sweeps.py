@@ -249,27 +249,29 @@ DROPS = one_a_second(Plan().drop(request=0.1), Plan().drop(request=0.2))
 
 
 class TestSeeds:
-    def test_the_line_is_the_median_and_the_band_is_the_range(self) -> None:
-        runs = {seed: of_seed(seed, seconds_of(1, ms, 10 * ms), DROPS) for seed, ms in enumerate((3, 9, 2))}
-        axes = analysis.plot_sweep(analysis.concat(runs, names=["seed"]))
-        assert points_of(axes.get_lines()[0]) == [(0, 1), (0.1, 3), (0.2, 30)]
-        assert band_of(axes) == {0: (1, 1), 0.1: (2, 9), 0.2: (20, 90)}
-        assert axes.get_title("left").endswith("180 operations: median and range of 3 seeds")
-        assert "simulated with seeds 0, 1, 2" in [text.get_text() for text in axes.texts]
+    def test_the_line_pools_the_seeds_and_the_band_is_the_interval_of_summary(self) -> None:
+        runs = {seed: of_seed(seed, seconds_of(1, ms, 10 * ms), DROPS) for seed, ms in enumerate(range(2, 12))}
+        axes = analysis.plot_sweep(ops := analysis.concat(runs, names=["seed"]))
+        assert points_of(axes.get_lines()[0]) == [(0, 1), (0.1, 6), (0.2, 60)]
+        table = analysis.summary(ops, "drop_request").set_index("drop_request")
+        assert band_of(axes) == {x: tuple(table.loc[x, ["p50_low_ms", "p50_high_ms"]]) for x in (0, 0.1, 0.2)}
+        assert band_of(axes)[0.1] == (3, 10)
+        assert axes.get_title("left").endswith("600 put operations, from 10 seeds")
+        assert "simulated with 10 seeds from 0 to 9" in [text.get_text() for text in axes.texts]
         assert "simulated with seed 1" in [text.get_text() for text in analysis.plot_sweep(runs[1].ops).texts]
 
     def test_a_seed_among_the_failures_ranks_last_and_is_not_skipped(self) -> None:
         failing = [*seconds_of(1, 1), *(each | {"status": "unknown"} for each in steady(2, 3))]
-        ops = [seconds_of(1, 1, 2), seconds_of(1, 1, 8), failing]
+        ops = [*[seconds_of(1, 1, 2)] * 2, *[seconds_of(1, 1, 8)] * 3, *[failing] * 3]
         runs = {seed: of_seed(seed, each, DROPS) for seed, each in enumerate(ops)}
         axes = analysis.plot_sweep(analysis.concat(runs, names=["seed"]))
         assert points_of(axes.get_lines()[0])[-1] == (0.2, 8)
         assert band_of(axes)[0.2] == (2, axes.get_ylim()[1])
-        assert band_of(axes.child_axes[0])[0.2] == (0, 1)
+        assert points_of(axes.child_axes[0].get_lines()[0])[-1] == (0.2, 3 / 8)
 
     def test_another_key_separates_the_bands_or_is_the_parameter(self) -> None:
-        keys = [(members, seed) for members in (3, 5) for seed in (0, 1)]
-        runs = {key: of_seed(key[1], seconds_of(1, sum(key), 20), DROPS) for key in keys}
+        keys = [(members, seed) for members in (3, 5) for seed in range(6)]
+        runs = {key: of_seed(key[1], seconds_of(1, key[0] + key[1] // 4, 20), DROPS) for key in keys}
         ops = analysis.concat(runs, names=["members", "seed"])
         axes = analysis.plot_sweep(ops)
         assert legend_of(axes)[:2] == ["members=3", "members=5"]
@@ -289,7 +291,8 @@ class TestSeeds:
             return of_seed(leader, ops, faults, [event(-1, leader, "leader", term=1)])
 
         axes = analysis.plot_sweep(analysis.concat({0: run(0), 1: run(1)}, names=["seed"]), "pause_for_s")
-        assert (legend_of(axes)[:2], band_of(axes)[0.4]) == (["leader", "follower"], (7, 9))
+        assert legend_of(axes)[:2] == ["leader", "follower"]
+        assert [points_of(line)[-1] for line in axes.get_lines()[:2]] == [(0.4, 7), (0.4, 9)]
 
     def test_a_tail_has_a_band_too(self) -> None:
         runs = {slow: of_seed(slow, seconds_of(*[100] * slow, *[1] * (4 - slow)), []) for slow in (1, 2, 3)}
