@@ -172,7 +172,9 @@ def test_the_breakdown_averages_the_middle_tenth_and_the_slowest_hundredth() -> 
     run = run_of([*(op(ms, ms) for ms in range(1, 202)), op(0, 7, name="get")])
     rows = breakdown(run, "op")[["group", "count", "latency_ms"]].to_numpy().tolist()
     assert rows == [["get", 1, 7], ["get", 1, 7], ["put", 21, 101], ["put", 3, 200]]
-    assert "the baseline and the 9 slowest of 202" in analysis.plot_breakdown(run, "op_id", ax=Figure().subplots()).get_title("left")
+    assert "the baseline and the 9 slowest of 202" in analysis.plot_breakdown(
+        run, "op_id", ax=Figure().subplots()
+    ).get_title("left")
 
 
 def test_an_earlier_run_is_rejected() -> None:
