@@ -5,6 +5,7 @@ list the data directories on each node. A member with data must run where its da
 machines and zones. A *pin* is the Ray actor options that tie a member to its node.
 
 Members are pinned by address or by label, never by node id, because a machine gets a new node id when it restarts.
+Among the Ray nodes that match a pin, a member only prefers one (`node_within`).
 """
 
 from __future__ import annotations
@@ -233,6 +234,13 @@ def pin_to_directory(
     if "label_selector" in pin or node.node_id not in seen:  # labels from `pin_of` match no other node
         return pin
     return pin | excluding([node_id for node_id in seen if seen[node_id] != seen[node.node_id]])
+
+
+def node_within(pin: Mapping[str, Any], nodes: Sequence[RayNode], occupied: Sequence[RayNode]) -> RayNode | None:
+    """Returns the node to prefer if several match the pin, as the Ray nodes of one machine do. Otherwise Ray would
+    put every member on the same one. `occupied` holds the node of each other member."""
+    matching = [node for node in nodes if takes(node, pin) and not node.draining]
+    return best_node(matching, occupied) if len(matching) > 1 else None
 
 
 def is_draining(address: str | None, nodes: Sequence[RayNode]) -> bool:

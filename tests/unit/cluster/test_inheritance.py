@@ -14,7 +14,7 @@ from raft_actors.cluster import actors
 from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.caller import keeper_creation
 from raft_actors.cluster.keeper.actor import keeper_actor_options
-from raft_actors.cluster.nodes import own_variables, pin_to_address
+from raft_actors.cluster.nodes import RayNode, own_variables, pin_to_address
 from raft_actors.cluster.options import differences
 from raft_actors.cluster.recorder import recorder_options
 from raft_actors.core.types import MemberId
@@ -274,3 +274,23 @@ def test_no_message_shows_a_variable_of_the_members_which_may_be_a_credential() 
     with pytest.raises(ConfigError) as rejected:
         options_of(1, runtime_env={**environment("SECRET1"), "pip": 3})
     assert "SECRET1" not in str(rejected.value)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "preferred"), [("aaa", "012"), ("aa", "010"), ("aabb", "021"), ("abc", None)], ids=str
+)
+def test_members_that_share_a_machine_prefer_different_ray_nodes(addresses, preferred, monkeypatch):
+    made = {}
+    monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", dict)
+    monkeypatch.setattr(actors, "_created", lambda _, options, *__: made.setdefault(options["name"], options))
+    members = actors.Actors(options_of(3))
+    members.nodes = [RayNode(node_id=str(at) * 56, address=each, labels={}) for at, each in enumerate(addresses)]
+    machines = sorted(set(addresses)) * 3
+    for member in range(3):
+        members.create(MemberId(member), pin_to_address(machines[member]))
+    for part in ("peer", "server"):
+        strategies = [made[f"raft:g:{part}:{member}"]["scheduling_strategy"] for member in range(3)]
+        if preferred is None:
+            assert strategies == ["DEFAULT"] * 3
+        else:
+            assert [(each.node_id[0], each.soft) for each in strategies] == [(each, True) for each in preferred]
