@@ -6,10 +6,12 @@ The files are real.
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from raft_actors.cluster.caller import shutdown
 from raft_actors.core.effects import HardState, Record
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import DirectoryLocked, StorageFailed
@@ -19,6 +21,7 @@ from raft_actors.storage.inspection import (
     delete_directory,
     holds_anything,
     inode_of,
+    member_path,
     peek_identity,
     quarantine,
 )
@@ -206,3 +209,15 @@ class TestQuarantine:
         delete_beside(str(place))
         delete_beside(str(place))
         assert not place.parent.exists()
+
+
+def test_nodes_that_share_a_disk_delete_a_store_without_a_failure(tmp_path):
+    delete_here = shutdown._delete_here._function
+    with ThreadPoolExecutor(3) as nodes:
+        for _ in range(20):
+            for member in range(3):
+                path = member_path(str(tmp_path), GROUP, member)
+                options = {"segment_bytes_max": 1 << 20, "allow_unsafe_data_dir": True}
+                FileStorage.open(path, group=GROUP, member_id=member, **options).close()
+            assert list(nodes.map(delete_here, [str(tmp_path)] * 3, [GROUP] * 3)) == [[]] * 3
+            assert list(tmp_path.iterdir()) == []
