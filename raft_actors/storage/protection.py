@@ -33,7 +33,9 @@ _OTHERS: Final = 0o077
 _REJECTED_FILESYSTEMS: Final = {
     **dict.fromkeys(("tmpfs", "ramfs"), "which forgets everything at a power cut"),
     **dict.fromkeys(("nfs", "smbfs", "cifs", "smb2", "afpfs", "webdav", "ftp", "9p"), "a network file system"),
-    **dict.fromkeys(("ceph", "afs", "coda", "lustre", "gpfs", "acfs"), "a distributed file system"),
+    **dict.fromkeys(("ncpfs", "prl_fs", "vboxsf", "vmhgfs"), "which a server or a virtual machine's host keeps"),
+    **dict.fromkeys(("ceph", "afs", "coda", "lustre", "gpfs", "beegfs", "panfs"), "a distributed file system"),
+    **dict.fromkeys(("orangefs", "acfs", "gfs2", "ocfs2", "stornext", "ibrix"), "which several machines share"),
     **dict.fromkeys(("fuse", "fusefs", "macfuse", "osxfuse"), "whose syncs may not be durable"),
 }
 """Types of file systems on Linux and macOS (`Files.filesystem_type`), and what is wrong with each."""

@@ -19,6 +19,7 @@ from zlib import crc32
 
 import pytest
 
+from raft_actors.common import system
 from raft_actors.errors import DirectoryLocked, DirectoryNotWritable, LogDamaged, StorageError, StorageFailed
 from raft_actors.storage import records
 from raft_actors.storage.directory import (
@@ -125,6 +126,16 @@ class TestLocation:
             rejected(tmp_path / "0", error_cases.UNSAFE_DIRECTORY, root=tmp_path, files=files)
         )
         open_at(tmp_path / "0", files=files, allow=True).close()
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="the numbers are those of Linux")
+    @pytest.mark.parametrize(
+        "number",
+        [0x19830326, 0xAAD7AAEA, 0x01161970, 0x7461636F, 0xBEEFDEAD, 0x6B414653],
+        ids=["BeeGFS", "PanFS", "GFS2", "OCFS2", "StorNext", "kAFS"],
+    )
+    def test_a_cluster_file_system_is_rejected_by_its_number(self, tmp_path, number, monkeypatch):
+        monkeypatch.setattr(system._LIBC, "fstatfs", lambda _, fields: fields.__setitem__(0, number) or 0)
+        rejected(tmp_path / "0", error_cases.UNSAFE_DIRECTORY, root=tmp_path, files=Files())
 
     @pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="this machine has no tmpfs to ask")
     def test_a_real_tmpfs_is_recognised(self):
