@@ -16,7 +16,7 @@ to all blocks and indexes whose memory belongs to the same object. The guess is 
 built from one array with `copy=False`. If the pickle does have the lists, they replace the guess.
 
 `trackers_by_array` and `arrays_of_indexes` serve overlaps.py, which must know the arrays that pandas protects from
-writes.
+writes. `arrays_written_in_place` serves parts.py.
 
 This file and kv/pickling/stored_names.py read private attributes of pandas.
 """
@@ -24,6 +24,7 @@ This file and kv/pickling/stored_names.py read private attributes of pandas.
 from __future__ import annotations
 
 import pickle
+import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -99,7 +100,11 @@ def guessing_trackers(make: Any, tracker_lists: TrackerLists, owner_of: Callable
 
 
 def trackers_by_array(saved: list[Any]) -> dict[int, int]:
-    """For the blocks and indexes among these objects, maps the id of each array to the id of its reference tracker."""
+    """For the blocks and indexes among these objects, maps the id of each array to the id of its reference tracker.
+
+    Empty without copy-on-write: pandas 2 keeps trackers then too, but writes to shared arrays in place."""
+    if not _copies_on_write():
+        return {}
     classes = holder_classes()
     holders = [references_of(obj) for obj in saved if issubclass(type(obj), classes)]
     trackers = {}
@@ -108,6 +113,20 @@ def trackers_by_array(saved: list[Any]) -> dict[int, int]:
             for array in _arrays(holder):
                 trackers[id(array)] = id(tracker)
     return trackers
+
+
+def arrays_written_in_place(frame: Any) -> list[Any] | None:
+    """Returns the NumPy arrays of a frame or series, unless copy-on-write keeps its writes from reaching others."""
+    if _copies_on_write():
+        return None
+    return [array for block in frame._mgr.blocks for array in _arrays(block) if hasattr(array, "flags")]
+
+
+def _copies_on_write() -> bool:
+    """Whether pandas is imported, and copies a shared array before a write. pandas 2 does so only on request."""
+    if (pandas := sys.modules.get("pandas")) is None:
+        return False
+    return not pandas.__version__.startswith("2.") or pandas.get_option("mode.copy_on_write") is True
 
 
 def arrays_of_indexes(saved: list[Any]) -> list[Any]:

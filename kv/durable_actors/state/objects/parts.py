@@ -34,6 +34,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import (
     is_constant,
     kind_of,
 )
+from raft_actors.kv.durable_actors.state.objects.pandas_blocks import arrays_written_in_place
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.store import new_pickler
 from raft_actors.kv.durable_actors.table import UnreadEntry
@@ -108,9 +109,10 @@ def _reduce_to_parts(value: Any) -> Any:
     kind = kind_of(value)
     if value is object:  # the dummy's own class, which the pickler meets in the reductions below
         return NotImplemented
-    # Even independent pandas frames share internal objects, so a frame's inside would show false sharing.
-    if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
+    if kind in NO_STATE or id(value) in _SEPARATE_TABLES.get():
         return object, ()
+    if kind is TypeKind.DATA_FRAME:  # even independent frames share internal objects, so those are no parts
+        return object, (), arrays_written_in_place(value)
     if kind is TypeKind.THREAD:  # only the attributes that the user's code has added to the thread
         return object, (), cpython.added_attributes(value)
     # Running work, such as a task or an executor, ends with the process, and what it refers to is not saved.

@@ -233,3 +233,14 @@ def test_an_array_of_numbers_has_the_pickle_that_numpy_gives_it() -> None:
         for each in (read_only, *(np.ones(shape, dtype, order) for shape in ((), 0, (2, 3)) for order in ("C", "F"))):
             ours = ViewReducer(saves_bases=True).reduce_array(each)
             assert pickle.dumps(ours, 5) == pickle.dumps(each.__reduce_ex__(5), 5), (dtype, each)
+
+
+@pytest.mark.parametrize("places", [("attribute", "entry"), ("entry", "attribute")])
+def test_without_copy_on_write_an_entry_and_an_attribute_share_no_frame(places, monkeypatch):
+    """With pandas 2, a write to a frame reaches its slices, but would no longer do so after a restart."""
+    monkeypatch.setattr(pd, "__version__", "2.2.3")
+    monkeypatch.setattr(pd, "get_option", {"mode.copy_on_write": False}.get)
+    (started := box()).keep(pd.DataFrame({"price": [1.0, 2.0]}), places[0])
+    with pytest.raises(kv.errors.TypeMismatch, match=r"shares a .* give one side a copy"):
+        started.run(lambda self: self.keep(self.kept(places[0]).iloc[:1], places[1]))
+    box().run(lambda self: self.keep(self.kept(places[0]).iloc[:1].copy(), places[1]))
