@@ -49,3 +49,13 @@ def test_each_alert_waits_and_says_what_to_do() -> None:
     for rule in (rule for group in rules["groups"] for rule in group["rules"]):
         assert rule["for"]
         assert rule["annotations"].keys() == {"summary", "action"}
+
+
+def test_a_single_number_on_the_board_is_current_and_the_leader_is_named():
+    """A query over the board's hour would show the last sample of a cluster that has vanished."""
+    panels = json.loads((MONITORING / "board.json").read_text())["panels"]
+    stats = {panel["title"]: panel for panel in panels if panel["type"] == "stat"}
+    assert all(target["instant"] for panel in stats.values() for target in panel["targets"])
+    assert stats["Quorum"]["targets"][0]["expr"].endswith(" or vector(0)")
+    assert stats["Leader"]["options"]["textMode"] == "name"
+    assert "{{member}}" in stats["Leader"]["targets"][0]["legendFormat"]

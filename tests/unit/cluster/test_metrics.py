@@ -111,3 +111,13 @@ def test_leaving_a_draining_node_is_counted_across_recoveries(monkeypatch: pytes
     keeper._context.evacuate([MemberId(1)], [])
     keeper._context._begin_start(None)  # as a recovery does
     assert ("raft_repairs_total", {"kind": "evacuate"}, 1) in keeper._metrics._own_samples()
+
+
+def test_a_counter_is_exported_while_it_is_zero(monkeypatch):
+    """Otherwise its series would begin at 1, and Prometheus's `increase` would miss the first repair."""
+    recorded = []
+    monkeypatch.setattr(Counter, "_record", lambda self, value, tags: recorded.append(value))
+    export = MetricsExport("g", Failures(), list)
+    for total in (0, 0, 1):
+        export.take("raft_repairs_total", {"kind": "replace"}, total)
+    assert recorded == [0, 1]
