@@ -150,28 +150,11 @@ nav:
           - Decisions: internals/adr/index.md
       - Glossary: internals/glossary.md
   - Add-ons:
-      - Contents: addons/index.md
-      - addons/guide/durable-actors.md
-      - addons/tutorial.md
-      - Complete programs:
-          - addons/programs/batch-job.md
-          - addons/programs/parameter-server.md
-          - addons/programs/deduplicate.md
-          - addons/programs/chat.md
-          - addons/programs/transfers.md
-      - Durable actors and entities:
-          - addons/guide/durable-recipes.md
-          - addons/guide/entities.md
-          - addons/guide/agents.md
-          - addons/guide/crash-tests.md
-          - addons/operations/inspect-actors.md
-      - Serve tasks and Optuna:
-          - addons/guide/serve-tasks.md
-          - addons/guide/optuna.md
-      - Reference:
-          - addons/reference/durable-contract.md
-          - addons/reference/durable-actors-in-detail.md
-          - addons/reference/serve-tasks-in-detail.md
+      - addons/durable-actors.md
+      - addons/entities.md
+      - addons/durable-rules.md
+      - addons/serve-tasks.md
+      - addons/optuna.md
       - Python API:
           - reference/api/durable-actors.md
           - reference/api/serve.md
@@ -179,4 +162,3 @@ nav:
       - Internals:
           - internals/design/durable-actors.md
           - internals/design/entities.md
-      - Glossary: addons/glossary.md

@@ -1,6 +1,16 @@
 """Counts the words of each file in a folder. After a crash, the next run skips finished files.
 
 python batch_job.py FOLDER REPORT
+
+To adapt it:
+
+- Give each job its own key, or a job would skip another folder's file of the same name.
+- Make the work safe to repeat: a file that was in progress at the crash is processed again.
+- Note a finished file in the call that adds its result. A crash between two calls would count the file twice.
+- Write the output first, and delete the state last. After the deletion, the next run is a new job.
+
+To continue on a new cluster, set STORAGE_PATH to a bucket or a shared folder on every run. The files must have the same
+path there, because the key contains the folder. The files since the last upload are processed again.
 """
 
 import json

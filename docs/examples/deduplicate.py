@@ -1,6 +1,16 @@
 """Copies CSV files without their duplicate texts. After a crash, the next run loses no row.
 
 python deduplicate.py INPUT_FOLDER OUTPUT_FOLDER
+
+It needs `ray[data]`, and files with the columns `id` and `text`. A later run processes only new files. To adapt it:
+
+- Give a repeated question the same answer. A set of seen texts would call every row of a repeated batch a duplicate.
+  So the actor remembers which row first had each text, which needs ids that are unique across all files.
+- Use Arrow batches. In NumPy batches, one empty cell turns a column of whole numbers into rounded floats.
+- Overwrite an unfinished file's output. Appending would write its rows twice.
+- Put the output on shared or replicated storage, because a finished file is never written again. To start over, call
+  `kv.delete_durable`.
+- Count the different texts. Each takes an entry in the actor's memory, and in the store's quota.
 """
 
 import hashlib

@@ -1,6 +1,11 @@
 """Trains a linear model with a parameter server. After a crash, the next run continues.
 
 python parameter_server.py
+
+The weights end the same, bit for bit. Raise STEPS to train further. To adapt it:
+
+- Keep the position and the optimizer in the actor, like `step` and `momentum` here.
+- Derive each batch from the step. A random generator or a data iterator in the script starts over with the script.
 """
 
 import time

@@ -1,6 +1,13 @@
 """Moves money between accounts. Each transfer is applied exactly once, even after a crash.
 
 python transfers.py
+
+With STORAGE_PATH, a new cluster restores the last upload, and the script repeats the later transfers. To adapt it:
+
+- Credit with `kv.send`. With `credit.remote(...)`, the retry of a transfer that died before its commit credits again.
+- Send before you change anything, because an exception, as for an invalid receiver, undoes nothing.
+- Let `credit` accept every amount. A credit that raises stays in transit, until you remove the message.
+- Remove the ids that no run can repeat: `outcomes` grows with each order, and counts towards the store's quota.
 """
 
 import os

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import CHAT_MODULE, DOCS, GUIDE, PROGRAM_PAGES, TOUR
+from tests.support.repository.blocks import CHAT_MODULE, DOCS, DURABLE_PAGE, ENTITIES_PAGE, GUIDE, PROGRAMS, TOUR
 from tests.support.repository.documents import (
     DOCUMENTS,
     LINK,
@@ -97,10 +97,9 @@ class TestEveryDocument:
         assert not [line for line in lines if len(line) > CODE_CHARACTERS_MAX]
 
 
-@pytest.mark.parametrize("book", ["Raft and the store", "Add-ons"])
-def test_the_index_of_a_book_lists_all_its_pages(book: str) -> None:
+def test_the_index_of_the_stores_book_lists_all_its_pages() -> None:
     """`make docs` fails if a page is missing from the navigation."""
-    index, *pages = pages_of(section_of_the_site(book))
+    index, *pages = pages_of(section_of_the_site("Raft and the store"))
     assert not set(pages) - linked_pages(index, index.read_text())
 
 
@@ -123,17 +122,17 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *shell}
 
 
-@pytest.mark.parametrize("folder", ["guide", "reference"])
-def test_the_table_cells_of_the_stores_guide_and_reference_are_short(folder: str) -> None:
+@pytest.mark.parametrize("folder", ["guide", "reference", "addons"])
+def test_the_table_cells_of_the_guides_and_the_reference_are_short(folder: str) -> None:
     assert not {ids(page): cells for page in (DOCS / folder).rglob("*.md") if (cells := long_cells(page.read_text()))}
 
 
-def test_each_complete_program_is_short_and_is_shown_by_its_page() -> None:
-    assert len(PROGRAM_PAGES) == 5
-    for program, page in PROGRAM_PAGES.items():
+def test_each_complete_program_is_short_and_is_linked() -> None:
+    pages = DURABLE_PAGE.read_text() + ENTITIES_PAGE.read_text()
+    for program in PROGRAMS:
         files, lines_max = ([program, CHAT_MODULE], 195) if program.name == "chat.py" else ([program], 80)
         assert sum(len(file.read_text().splitlines()) for file in files) < lines_max, program.name
-        assert all(f"\n[{file.name}](../../examples/{file.name})\n" in page.read_text() for file in files)
+        assert all(f"[{file.name}](../examples/{file.name})" in pages for file in files)
 
 
 @pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)

@@ -10,9 +10,9 @@ import click
 import pytest
 
 from raft_actors.kv.cli.main import cli
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.repository.blocks import ADDONS, DOCS, blocks
 
-PAGES = sorted(DOCS.glob("**/operations/*.md"))
+PAGES = [*sorted(DOCS.glob("operations/*.md")), ADDONS / "durable-rules.md"]
 
 
 def parse(words: list[str]) -> None:

@@ -36,7 +36,7 @@ from raft_actors.network import ray_internals
 from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, eventually, has_ended, shutting_down
-from tests.support.repository.blocks import ADDONS, each_block
+from tests.support.repository.blocks import ENTITIES_PAGE, each_block
 
 pytestmark = pytest.mark.cluster
 
@@ -516,7 +516,7 @@ for source in {sources!r}:
 @pytest.mark.slow_cluster
 def test_a_scripts_client_is_rejected_and_works_in_a_module(name: str, tmp_path: Path) -> None:
     """For the hosts of entities, and for a durable actor. The module is the one that the guide shows."""
-    [module] = [each for each in each_block(ADDONS / "guide" / "entities.md", "python") if "functools.cache" in each]
+    [module] = [each for each in each_block(ENTITIES_PAGE, "python") if "functools.cache" in each]
     (tmp_path / "clients.py").write_text(module)
     sources = [module, "POOL = http(); http = lambda: POOL", "from clients import http"]
     (script := tmp_path / "script.py").write_text(SCRIPT_WITH_A_CLIENT.format(sources=sources, store=STORE, name=name))

@@ -17,8 +17,9 @@ from tests.support.cluster.world import PATIENCE_S, REPOSITORY
 from tests.support.repository.blocks import (
     CHAT_MODULE,
     CHOOSING,
+    INDEXER,
     PAGES_ON_RAY,
-    PROGRAM_PAGES,
+    PROGRAMS,
     README,
     SWEEP,
     blocks,
@@ -28,7 +29,7 @@ from tests.support.simulation.examples import PRINTS
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 EXAMPLES = sorted(
-    set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, *PROGRAM_PAGES}
+    set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, INDEXER, *PROGRAMS}
 )
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
 MANY_STARTS = ("outliving-the-cluster.md", "state-machine.md")

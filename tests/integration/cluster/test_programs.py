@@ -1,6 +1,6 @@
 """The complete programs of the manual survive the death of an actor, of their driver, and of their cluster.
 
-Each ends like an uninterrupted run, skips its finished work, and prints what its page says. The two programs that need
+Each ends like an uninterrupted run, skips its finished work, and prints what is expected. The two programs that need
 Ray Data or Serve are in tests/integration/libraries/test_programs.py.
 """
 
@@ -98,7 +98,7 @@ def test_each_transfer_is_made_once(tmp_path: Path) -> None:
 def test_a_program_continues_on_a_new_cluster(
     name: str, store: str, lines: int, skipped_at: tuple[int, int], finished: int, tmp_path: Path
 ) -> None:
-    """The tests above show that the page's first output is that of an uninterrupted run."""
+    """The tests above show that the first output is that of an uninterrupted run."""
     program = Program(name, tmp_path)
 
     def environment_of(cluster: BareCluster) -> dict[str, str]:
@@ -119,7 +119,7 @@ def test_a_program_continues_on_a_new_cluster(
 
 
 def test_the_batch_job_continues_after_the_kill_of_a_driver_that_owns_its_cluster(tmp_path: Path) -> None:
-    """As on the page: the next run starts another Ray cluster at once, and finds the store on the same disk."""
+    """The next run starts another Ray cluster at once, and finds the store on the same disk."""
     program = Program("batch_job.py", tmp_path)
     first, after_kill = program.outputs
     environment = os.environ | {

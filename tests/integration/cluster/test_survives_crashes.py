@@ -21,7 +21,7 @@ from raft_actors.network.actors import actor_names
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 from tests.support.kv import crash_subjects as subjects
 from tests.support.kv.crash_subjects import three_steps
-from tests.support.repository.blocks import ADDONS, blocks
+from tests.support.repository.blocks import DURABLE_PAGE, blocks, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -182,18 +182,59 @@ class TestOutsideCI:
         assert "abandoned" not in str(actor_names())
 
 
+SOUND_CLASS = """
+import ray
+from raft_actors import kv
+
+
+@ray.remote
+@kv.durable(store="prod")
+class Tracker:
+    def __init__(self, total):
+        self.total = total
+        self.done = []
+
+    def finish(self, task):
+        self.done.append(task)
+
+    def report(self):
+        return sorted(self.done), self.total - len(self.done)
+
+
+def scenario(tracker):
+    ray.get([tracker.finish.remote(task) for task in "ab"])
+    return ray.get(tracker.report.remote())
+
+
+def test_tracker_survives():
+    kv.testing.assert_survives_crashes(Tracker, scenario, args=(5,))
+"""
+PROGRESS = """\
+Tracker: starting a store for the test
+Tracker: the plain class
+Tracker: the durable class, without a crash
+Tracker: crash 1 of 7: before commit 1, in __init__()
+Tracker: crash 2 of 7: after commit 1, in __init__()
+Tracker: crash 3 of 7: before commit 2, in finish('a')
+Tracker: crash 4 of 7: after commit 2, in finish('a')
+Tracker: crash 5 of 7: before commit 3, in finish('b')
+Tracker: crash 6 of 7: after commit 3, in finish('b')
+Tracker: crash 7 of 7: at the end of read-only call 1, in report()
+Tracker: passed; 7 of 7 crash points were tested
+"""
+
+
 @pytest.mark.slow_cluster
 @pytest.mark.parametrize(("test", "import_mode"), [("tracker", "prepend"), ("sampler", "importlib")])
-def test_the_guide_prints_what_it_says(test: str, import_mode: str, tmp_path: Path) -> None:
+def test_a_sound_class_passes_and_the_guides_class_fails_as_shown(test: str, import_mode: str, tmp_path: Path) -> None:
     """This pytest starts a Ray of its own, whose workers do not have the test's folder on their path."""
-    page = ADDONS / "guide" / "crash-tests.md"
     (tmp_path / "checks").mkdir()
-    (tmp_path / "checks" / "test_crashes.py").write_text(blocks(page, "python"))
+    (tmp_path / "checks" / "test_crashes.py").write_text(blocks(DURABLE_PAGE, "py") + SOUND_CLASS)
     command = [sys.executable, "-m", "pytest", "-s", "-k", f"test_{test}", f"--import-mode={import_mode}", "checks"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     output = ended.stdout + ended.stderr
     assert ended.returncode == (test == "sampler"), output
-    expected = [line for line in blocks(page, "text").splitlines() if line.startswith("Tracker") == (test == "tracker")]
+    expected = (PROGRESS if test == "tracker" else each_block(DURABLE_PAGE, "output")[0]).splitlines()
     assert [line for line in expected if line not in output] == [], output
 
 

@@ -14,7 +14,7 @@ import ray
 
 from tests.integration.libraries.guests import PROGRAM_S, check_program
 from tests.support.cluster.programs import joining_environment
-from tests.support.repository.blocks import ADDONS, DOCS, blocks, each_block
+from tests.support.repository.blocks import DOCS, ENTITIES_PAGE, blocks, each_block
 
 pytestmark = [pytest.mark.libraries, pytest.mark.cluster]
 
@@ -78,7 +78,7 @@ wallets.stop()
 
 
 def test_the_guides_ray_data_job_credits_once_despite_a_kill_and_a_null(whole_ray: None, tmp_path: Path) -> None:
-    guide = "".join(each for each in each_block(ADDONS / "guide" / "entities.md", "python") if "credit_once" in each)
+    guide = "".join(each for each in each_block(ENTITIES_PAGE, "python") if "credit_once" in each)
     killed = tmp_path / "killed"
     script = tmp_path / "script.py"
     script.write_text(RAY_DATA_SCRIPT.format(guide=guide.replace('"tutorial"', '"running"'), killed=str(killed)))

@@ -1,4 +1,4 @@
-"""Agent libraries' objects that cause a warning, and the recipes of docs/addons/guide/agents.md. No model is real."""
+"""Agent libraries' objects that cause a warning, and the recipes of docs/addons/entities.md. No model is real."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raft_actors import kv
 from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.boxes import box
-from tests.support.repository.blocks import ADDONS, each_block
+from tests.support.repository.blocks import ENTITIES_PAGE, each_block
 
 pytestmark = [pytest.mark.libraries, pytest.mark.usefixtures("kv_store"), pytest.mark.filterwarnings("ignore")]
 agents = pytest.importorskip("agents")
@@ -24,7 +24,7 @@ langchain_tools = pytest.importorskip("langchain_core.tools")
 llama_memory = pytest.importorskip("llama_index.core.memory")
 llama_llms = pytest.importorskip("llama_index.core.llms")
 
-SDK_RECIPE, GRAPH_RECIPE = each_block(ADDONS / "guide" / "agents.md", "python")
+SDK_RECIPE, GRAPH_RECIPE = each_block(ENTITIES_PAGE, "py")
 REFUNDS: list[int] = []
 
 

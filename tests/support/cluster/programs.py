@@ -1,4 +1,4 @@
-"""Runs the programs of docs/addons/programs as their pages say, and lets a test kill one between two printed lines.
+"""Runs the complete programs of docs/examples, and lets a test kill one between two printed lines.
 
 The programs have no hook for tests. Their `print` is replaced by one that waits until the test asks for the line. So a
 program works on while the test kills something, but on no machine does it get further than its next line.
@@ -21,8 +21,9 @@ from ray._private.authentication.authentication_utils import is_token_auth_enabl
 from ray._private.state import actors
 
 from raft_actors import kv
+from tests.support.cluster.transcripts import COMMANDS, OUTPUTS
 from tests.support.cluster.world import PATIENCE_S, kill_process, shutting_down
-from tests.support.repository.blocks import DOCS, PROGRAM_PAGES, each_block
+from tests.support.repository.blocks import DOCS
 
 LAUNCHER: Final = """
 import os, runpy, sys
@@ -78,12 +79,11 @@ class Driver:
 
 
 class Program:
-    """A program with its page. The page's first shell block makes the input, and then has the program's command."""
+    """A program with its input, and with the outputs to expect (transcripts.py)."""
 
     def __init__(self, name: str, folder: Path) -> None:
         self.path, self._folder = DOCS / "examples" / name, folder
-        self.commands = each_block(PROGRAM_PAGES[self.path], "sh")
-        self.outputs = [block.splitlines() for block in each_block(PROGRAM_PAGES[self.path], "text")]
+        self.commands, self.outputs = COMMANDS[name], OUTPUTS[name]
         self._arguments: list[str] = []
         if found := re.fullmatch(rf"(.*)python {name}(.*)", self.commands[0], re.DOTALL):
             subprocess.run(["sh", "-ec", found[1]], cwd=folder, check=True)

@@ -12,31 +12,35 @@ TOUR = DOCS / "tour.md"
 CHOOSING = DOCS / "choosing.md"
 """Its blocks form one program, which runs on Ray."""
 ADDONS = DOCS / "addons"
-GUIDE = sorted(DOCS.glob("**/guide/*.md"), key=lambda page: page.name)
-"""The guides of the store and of the add-ons."""
-SERVE_PAGE = ADDONS / "guide" / "serve-tasks.md"
+GUIDE = sorted(DOCS.glob("guide/*.md"), key=lambda page: page.name)
+DURABLE_PAGE = ADDONS / "durable-actors.md"
+ENTITIES_PAGE = ADDONS / "entities.md"
+"""On these two pages, the blocks "py", "sh" and "output" are no part of the page's program. They are run by
+test_survives_crashes.py, test_tutorial.py, `make test-pickles` and `make test-libraries`."""
+SERVE_PAGE = ADDONS / "serve-tasks.md"
+"""Run by `make test-libraries`."""
 RUN_ELSEWHERE = (
     "analysing-a-run.md",
     "testing.md",
-    "crash-tests.md",
-    "agents.md",
     "fault-experiments.md",
     "simulation.md",
     "finding-bugs.md",
-    SERVE_PAGE.name,
 )
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,
-tests/integration/cluster/test_survives_crashes.py, `make test-pickles`,
-tests/integration/cluster/test_fault_experiments.py, tests/unit/simulation/test_guide.py and `make test-libraries`."""
+tests/integration/cluster/test_fault_experiments.py and tests/unit/simulation/test_guide.py."""
+_GUIDES = sorted([*GUIDE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",
-    *(page for page in GUIDE if page.name not in RUN_ELSEWHERE),
+    *(page for page in _GUIDES if page.name not in RUN_ELSEWHERE),
 ]
-PROGRAM_PAGES = {
-    DOCS / "examples" / f"{page.stem.replace('-', '_')}.py": page for page in sorted(ADDONS.glob("programs/*.md"))
-}
-"""The page of each complete program."""
+PROGRAMS = [
+    DOCS / "examples" / name
+    for name in ("batch_job.py", "chat.py", "deduplicate.py", "parameter_server.py", "transfers.py")
+]
+"""The complete programs, which the two files test_programs.py kill and run again."""
+INDEXER = DOCS / "examples" / "indexer.py"
+"""It kills its own Ray cluster, so test_tutorial.py runs it."""
 SWEEP = DOCS / "examples" / "sweep.py"
 """Its output differs from run to run, so test_fault_experiments.py checks it."""
 CHAT_MODULE = DOCS / "examples" / "chat_agent.py"

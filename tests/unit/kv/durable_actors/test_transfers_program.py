@@ -52,7 +52,7 @@ def accounts_of(*, sends_first: bool = True) -> Any:
     """Deploys the program's class, or one whose `transfer` sends last."""
     source, names = PROGRAM.read_text().partition("def orders")[0], {"__name__": "__main__"}
     if not sends_first:
-        send = next(line for line in source.splitlines(keepends=True) if "kv.send" in line)
+        send = next(line for line in source.splitlines(keepends=True) if "kv.send(" in line)
         source = source.replace(send, "").replace('        return "made"', send + '        return "made"')
     exec(source, names)
     return kv.entities(names["Account"], "accounts", idle_s=0)  # type: ignore[arg-type]
