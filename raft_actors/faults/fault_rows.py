@@ -36,6 +36,8 @@ class FaultRows:
         self._offsets_ns: dict[str, int] = {}
         """By `Fault.first_id`: the run's clock minus ours. All rows of a fault and of its rest use one offset, so that
         they sort in order and leave no gap."""
+        self._offsets_at_ends_ns: dict[int | None, int] = {}
+        """By `Fault.ended_ns`. A fault that replaces another takes over its offset, or their rows might overlap."""
         self._writing = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -53,7 +55,9 @@ class FaultRows:
                 while self._changed() and (recorder := await asyncio.to_thread(find)):
                     for fault in self._changed():
                         self._written[fault.fault_id] = _version(fault)
-                        offset_ns = self._offsets_ns.setdefault(fault.first_id, recorder.now_ns() - now_ns())
+                        offset_ns = self._offsets_at_ends_ns.get(fault.began_ns, recorder.now_ns() - now_ns())
+                        offset_ns = self._offsets_ns.setdefault(fault.first_id, offset_ns)
+                        self._offsets_at_ends_ns[fault.ended_ns] = offset_ns
                         t_end = None if fault.ended_ns is None else fault.ended_ns + offset_ns
                         recorder.record("faults", fault.row() | {"t_start": fault.began_ns + offset_ns, "t_end": t_end})
                     await asyncio.to_thread(recorder.flush)
