@@ -79,6 +79,8 @@ Done: TypeAlias = Callable[[bytes | None], None]
 
 _LOCAL_ADDRESSES: Final[dict[tuple[str, MemberId], str]] = {}
 """By group and member: the latest socket that this process has connected to. It outlasts the clients."""
+BEFORE_WRITE_AT_EXIT: Final[list[Callable[[], None]]] = []
+"""Called before a worker that has left Ray sends a write."""
 
 
 def call_local_server(group: str, kind: IpcKind, data: bytes, timeout_s: float) -> bool:
@@ -121,6 +123,8 @@ class _Server:
         kind, is_disconnected = IpcKind[method.upper()], connection() != self.connection
         # Once the Ray connection has ended, only an exiting worker may still use the socket, for its exit handlers.
         if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_disconnected or has_left_ray()):
+            for hook in BEFORE_WRITE_AT_EXIT if is_disconnected and kind is IpcKind.SUBMIT else ():
+                hook()
             with contextlib.suppress(LinkEnded):  # nothing was sent
                 return self.link.call(kind, data)
         if is_disconnected:

@@ -16,7 +16,7 @@ Rows take the way that is still open:
 
     a worker's task or actor has ended   the rows are sent before Ray disconnects the worker
     a worker runs its exit handlers      it has lost Ray, and can write only through the socket of a server on its node;
-                                         that server forwards the rows
+                                         that server forwards the rows, and before each write an announcement
     `ray.shutdown()`, then `ray.init()`  the recorder actor is looked up again
     the run has ended                    the rows are discarded; if a newer run lacks writes for that, it reports a gap
 
@@ -44,7 +44,7 @@ from weakref import WeakValueDictionary, ref
 from ray.exceptions import RayError
 
 from raft_actors.client.operation_rows import client_name
-from raft_actors.client.ray_servers import call_local_server
+from raft_actors.client.ray_servers import BEFORE_WRITE_AT_EXIT, call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
 from raft_actors.common.clock import Wakeup
 from raft_actors.common.process import StallGauge
@@ -444,6 +444,12 @@ def _close_at_disconnect() -> None:
             recorder.close()
 
 
+def _announce_write_at_exit() -> None:
+    """An exiting worker has signed off, so its death after a write would pass unnoticed without this message."""
+    for recorder in _recorders():
+        recorder._send(is_last=False)
+
+
 def _flush_at_exit() -> None:
     """Runs at process exit: closes the clients, which may record more rows, and then sends the last rows."""
     close_at_exit()
@@ -481,5 +487,6 @@ def find_recorder(
 
 
 before_disconnect(_close_at_disconnect)
+BEFORE_WRITE_AT_EXIT.append(_announce_write_at_exit)
 atexit.register(_flush_at_exit)  # runs before Ray's exit handler, which was registered on import
 os.register_at_fork(after_in_child=_RECORDERS.clear)  # the parent keeps the recorders' threads and rows

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import psutil
@@ -155,6 +156,30 @@ def test_a_task_that_dies_right_after_a_write_is_a_gap_with_its_label(
     verdict = analysis.check_run(run)
     assert (verdict.judgement, list(verdict.failing_rows()["op"])) == (analysis.Judgement.UNKNOWN, ["get"])
     assert ["1 client process ('crasher')" in gap for gap in run.gaps] == [True]
+
+
+def test_a_worker_that_dies_after_a_write_in_an_exit_handler_is_a_gap(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
+    def crash_at_exit() -> None:
+        store = kv.connect(group_name, timeout_s=PATIENCE_S)
+        store.put("key", "first")
+        servers: Any = store._calls.shared.get().servers
+        eventually(lambda: servers._servers[0].link)
+
+        @atexit.register
+        def write_and_crash() -> None:
+            remote_recorder.RemoteRecorder.record = lambda *_: None  # type: ignore[method-assign,assignment]
+            remote_recorder.RemoteRecorder._record_open_work = lambda _: Event().wait()  # type: ignore[method-assign,assignment]
+            store.put("key", "last")  # its row is surely lost
+            os._exit(1)
+
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False) as store:
+        ray.get(run_in_worker("task", crash_at_exit))
+        eventually(lambda: store.get("key") == "last", EXIT_S)
+    kv.shutdown(group_name)
+    run = analysis.load_run(*(tmp_path / "runs").iterdir())
+    assert (analysis.check_run(run).judgement, len(run.gaps)) == (analysis.Judgement.UNKNOWN, 1)
 
 
 @pytest.mark.slow_cluster
