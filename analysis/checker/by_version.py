@@ -30,7 +30,7 @@ such a put that no read saw. But a number that was seen and never acknowledged n
 and whose floor is below the number. For example, two puts of "x" time out, with the floors 3 and 8, and gets see "x" as
 versions 6 and 10. The lowest number goes to the put with the lowest floor: 6 to the first put, and 10 to the second. No
 other matching can do better, because a floor that is below one number is below all higher numbers too. A conditional
-put fits only one number, and takes it first.
+put goes first, because it fits only one number, unless its condition is that the key is missing.
 
 Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
 order: a removal with an unknown number, a type rejection, an unrecorded value that matters, or a put_many of unknown
@@ -308,7 +308,10 @@ class _Order:
         key = self._index.keys[call.key]
         before = _number_before(key, lowest)
         version = 0 if before in key.removed_at else before
-        if version == call.if_version and (before or self._index.begins_empty) and not _may_lack_a_write(key):
+        if version != call.if_version or not (before or self._index.begins_empty) or key.removals:
+            return
+        # A put or an append of unknown outcome may have changed the version, but it needs a number of its own.
+        if not _may_lack_a_write(key) or all(number in self._index.writers for number in range(before + 1, lowest)):
             fault = f"{key.name}: number {lowest} was written because a condition failed, which held then"
             raise NoOrder(fault, self._index.call_of(before), call, self._index.call_of(lowest))
 

@@ -199,6 +199,8 @@ class Call:
     """Result of a call whose outcome is OK."""
     version_max: int | None = None
     """The highest version that a delete removes, if it stands for an expiry or a `delete_prefix`; None: any."""
+    unless_version: int | None = None
+    """The version that the key did not have, if this write is the `otherwise` of a failed condition on its key."""
 
     def row(self) -> dict[str, Any]:
         return {
@@ -469,12 +471,13 @@ def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Itera
     A condition that has failed becomes a conditional put that was rejected."""
     parts, conditions = row.get("parts") or {}, row.get("conditions") or {}
     is_done = row["status"] == Outcome.OK.value
+    refuted = conditions if is_done and row.get("found") is False else {}
     if row.get("found") is False:
         for key, version in conditions.items() if is_done else ():
             yield call(op=Op.PUT, key=key, if_version=version, result=Mismatch(current=None))
         conditions = {}
     for key, (version, fingerprint) in parts.items():
-        change = partial(call, key=key, if_version=conditions.get(key))
+        change = partial(call, key=key, if_version=conditions.get(key), unless_version=refuted.get(key))
         if fingerprint is not None:
             yield change(op=Op.PUT, value=_value(fingerprint), result=Written(version=version) if is_done else None)
         else:

@@ -412,8 +412,8 @@ def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
 
     A put fits a number if it wrote the value that was seen, and its floor is below the number. For each number:
 
-    1. Take a fitting put whose `if_version` is the key's previous version.
-    2. Otherwise take the fitting put without a condition that has the lowest floor. Each put is used only once.
+    1. Take a fitting put whose `if_version` is the key's previous version. Each put is used only once.
+    2. Otherwise take the fitting put without a condition that has the lowest floor.
     3. Otherwise mark the key as undecided if a write that this matching misses could explain the number.
     4. Otherwise raise `NoOrder`.
     """
@@ -444,8 +444,11 @@ def match_puts(index: AnswersIndex, key: KeyAnswers) -> None:
         or any(condition and condition not in key.named for condition in conditional)
     )
     for number, value in index.deadline.watch(zip(key.unacknowledged, values, strict=True)):
-        fitting_conditionals = conditional.get(key.previous[number], ())
-        if any(put.floor < number and fits(put.calls[0].value, value) for put in fitting_conditionals):
+        conditionals = conditional.get(key.previous[number], [])
+        if fitting := [put for put in conditionals if put.floor < number and fits(put.calls[0].value, value)]:
+            conditionals.remove(fitting[-1])
+            # A key can be missing again and again, so a put with `if_version=0` might have fitted a later number too.
+            may_have_other_writer = may_have_other_writer or not key.previous[number]
             continue
         candidates = unconditional.get(class_of(value) if by_value else None, [])
         if candidates and candidates[-1].floor < number:

@@ -48,7 +48,8 @@ MISSING: Final = 0
 ANYTHING: Final = 1
 """The value number of a key about which nothing is known yet; the key may also be missing."""
 UNHEARD: Final = -1
-"""In place of a version that no answer has revealed yet."""
+"""In place of a version that no answer has revealed yet. Each lower number stands for such a version too, and for
+a set of versions that failed conditions have ruled out."""
 BEGINNING: Final[State] = (MISSING, 0, 0)
 """The initial state of a key if the store was empty when the history began."""
 RESUMED: Final[State] = (ANYTHING, UNHEARD, 0)
@@ -72,17 +73,24 @@ class KeyModel:
         """The values by number. The first two are placeholders for `MISSING` and `ANYTHING`."""
         self._joined: dict[tuple[int, str], int] = {}
         """Caches appends: maps (value number before, the append's `op_id`) to the value number after."""
+        self._unheard: dict[frozenset[int], int] = {frozenset(): UNHEARD}
+        self._ruled_out: dict[int, frozenset[int]] = {UNHEARD: frozenset()}
+        """Map the versions that are ruled out to the number that stands for them in a state, and back."""
 
     @property
     def value_count(self) -> int:
         """Number of values kept, including each value that an append may have produced."""
-        return len(self._values)
+        return len(self._values) + len(self._unheard) - 1
 
     def step(self, state: State, call: Call) -> State | None:
         """Returns the state after `call` takes effect; None if it cannot happen here or has no visible effect.
 
         The latter is for calls whose outcome is unknown: they need not happen at all.
         """
+        if call.outcome is Outcome.OK and call.unless_version is not None:
+            if (narrowed := self._without_version(state, call.unless_version)) is None:
+                return None
+            state = narrowed
         match call.op:
             case Op.GET:
                 return self._get(state, call.result) if isinstance(call.result, Found) else None
@@ -130,7 +138,7 @@ class KeyModel:
                 return None
             state = narrowed
             number = self._number_of(call.value)
-        lowest = state[2]
+        lowest = self._lowest(state)
         if number is None:
             return None
         if not isinstance(result, Written):  # the outcome is unknown, and so is the new version
@@ -160,7 +168,7 @@ class KeyModel:
             return None
         found, version = (result.found, result.version) if isinstance(result, Deleted) else (None, None)
         # `found` and `version` are None if the delete's outcome is unknown, or if they were not recorded.
-        number, known, lowest = narrowed
+        number, known, lowest = *narrowed[:2], self._lowest(narrowed)
         if call.version_max is not None:
             if call.outcome is Outcome.OK and not 0 < known <= call.version_max:
                 return narrowed  # history.py adds a delete of unknown outcome, for a version that is UNHEARD
@@ -188,25 +196,41 @@ class KeyModel:
         number, known, lowest = state
         if known == version:
             return state
+        if known > UNHEARD or version in self._ruled_out[known]:
+            return None
         if version == 0:
-            return BEGINNING if number == ANYTHING and known == UNHEARD else None
-        return (number, version, version) if known == UNHEARD and version >= lowest else None
+            return BEGINNING if number == ANYTHING else None
+        return (number, version, version) if version >= lowest else None
+
+    def _without_version(self, state: State, version: int) -> State | None:
+        """Returns the state after a failed condition has ruled this version out, or None if the key has it."""
+        number, known, lowest = state
+        if known > UNHEARD:
+            return None if known == version else state
+        if self._at_version(state, version) is None:
+            return state
+        ruled_out = self._ruled_out[known] | {version}
+        known = self._unheard.setdefault(ruled_out, UNHEARD - len(self._unheard))
+        self._ruled_out[known] = ruled_out
+        return number, known, lowest
+
+    def _lowest(self, state: State) -> int:
+        """Returns the lowest write number that the key's newest write can have had, and that is not ruled out."""
+        _, known, lowest = state
+        while lowest in self._ruled_out.get(known, ()):
+            lowest += 1
+        return lowest
 
     def _condition(self, state: State, if_version: int | None) -> State | None:
         return state if if_version is None else self._at_version(state, if_version)
 
     def _mismatch(self, state: State, call: Call, result: Mismatch) -> State | None:
-        """Applies a rejection for a wrong `if_version`.
-
-        The store's rejections name the current version. One that names none leaves the state as it is, so a later read
-        may still see the rejected version.
-        """
+        """Applies a rejection for a wrong `if_version`. That of a commit does not name the current version."""
         if result.current is not None:
             # A rejection is right only if the call had a condition, and the condition named another version.
             rejects = call.if_version not in (None, result.current)
             return self._at_version(state, result.current) if rejects else None
-        differs = state[1] == UNHEARD or state[1] != call.if_version
-        return state if differs else None
+        return state if call.if_version is None else self._without_version(state, call.if_version)
 
     def _wrong_type(self, state: State, call: Call) -> State | None:
         """Applies a rejection for incompatible types, which is impossible only if the append must have succeeded."""

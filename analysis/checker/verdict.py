@@ -26,10 +26,11 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -39,7 +40,7 @@ import pandas as pd
 from raft_actors.analysis.arguments import clock_bound, frame_of, require_run
 from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_version
 from raft_actors.analysis.checker.by_version_fast import confirm
-from raft_actors.analysis.checker.call_table import APPEND, COLUMNS, DELETE, call_table, rows_of
+from raft_actors.analysis.checker.call_table import APPEND, COLUMNS, DELETE, PUT, READ, call_table, rows_of
 from raft_actors.analysis.checker.deadline import NO_DEADLINE, CheckDeadline, OutOfTime
 from raft_actors.analysis.checker.history import (
     KEYED,
@@ -94,7 +95,12 @@ class RunVerdict:
     """Whether the run has appends that were checked only by sizes and versions, because it holds hashes of values. An
     append that stored wrong bytes of the right size is then not found. A run with `record_values` has no such limit."""
     unknown_appends_by_size: int = 0
-    """How many of those appends have an unknown outcome. Each can make up the size of a lost append, and so hide it."""
+    """How many appends and puts of unknown outcome a read of such a key may have seen. Each can make up the size of a
+    lost append, and so hide it. With any, the judgement is not OK."""
+    unchecked_sums: int = 0
+    """How many operations have added to a counter. A run does not hold the amounts, so the sums are not checked."""
+    unknown_commits: int = 0
+    """How many commits have an unknown outcome. Each of their writes is checked by itself."""
     unchecked: Mapping[str, int] = field(default_factory=dict, hash=False)
     """How many operations of each kind the verdict does not cover, as in `{"enqueue": 40, "stale get": 2}`."""
     clock_bound_ns: int = 0
@@ -137,6 +143,8 @@ class RunVerdict:
             "checked_from_ns": self.checked_from_ns,
             "appends_by_size": self.appends_by_size,
             "unknown_appends_by_size": self.unknown_appends_by_size,
+            "unchecked_sums": self.unchecked_sums,
+            "unknown_commits": self.unknown_commits,
             "unchecked": dict(self.unchecked),
             "clock_bound_ns": self.clock_bound_ns,
             "illegal_keys": [verdict.key for verdict in self.illegal],
@@ -159,11 +167,10 @@ def _limits(verdict: RunVerdict) -> Iterator[str]:
             "Appends were checked only by sizes and versions, because the run holds hashes of the values. To check "
             "their bytes too, record test data with record_values=True (--record-values), which reveals values."
         )
-    if count := verdict.unknown_appends_by_size:
-        yield (
-            f"A lost or surplus write can pass, because {counted(count, 'append')} of unknown outcome may "
-            "make up for its size. A run with record_values=True has no such limit."
-        )
+    if count := verdict.unchecked_sums:
+        yield f"The sums of counters were not checked, only the order of {counted(count, 'add')}."
+    if count := verdict.unknown_commits:
+        yield f"The atomicity and the branch of {counted(count, 'commit')} of unknown outcome were not checked."
     if bound_ms := verdict.clock_bound_ns / 1e6:
         yield (
             f"The clients' clocks agree with the recorder's to {bound_ms:.2f} ms, so a violation that is shorter than "
@@ -199,7 +206,17 @@ def check_run(
     """
     frame_of(require_run(run), "ops", *COLUMNS)
     verdict = _check(run, CheckDeadline(time_budget_s), memory_budget_mb * 1_000_000 // STATE_BYTES, progress)
-    return replace(verdict, unchecked=_count_unchecked(run.ops), clock_bound_ns=clock_bound(run, "ops"))
+    ops = run.ops
+    is_commit, lifetimes = rows_with(ops, "op", "commit"), ops["lifetimes_ms"].astype("string")
+    has_counter = lifetimes.str.contains(r": ?null[,}]").to_numpy(dtype=bool, na_value=False)
+    is_add = rows_with(ops, "op", "add") | (is_commit & has_counter)
+    return replace(
+        verdict,
+        unchecked=_count_unchecked(ops),
+        unchecked_sums=int((is_add & ~rows_with(ops, "status", "not_done")).sum()),
+        unknown_commits=int((is_commit & rows_with(ops, "status", "unknown")).sum()),
+        clock_bound_ns=clock_bound(run, "ops"),
+    )
 
 
 def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
@@ -214,11 +231,27 @@ def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:
     return dict(counts.most_common())
 
 
+def _count_without_version(ops: pd.DataFrame, deadline: CheckDeadline) -> int:
+    """Counts the answers that have a value and lack its version, which the checkers would take for a missing key."""
+    is_answered = rows_with(ops, "status", "ok") & ~rows_with(ops, "consistency", "stale")
+    has_found = ops["found"].to_numpy(dtype=bool, na_value=False) | ~ops["value"].array.isna()
+    has_value = rows_with(ops, "op", "put", "append", "add") | (rows_with(ops, "op", "get") & has_found)
+    single = is_answered & has_value & ~ops["key"].array.isna() & ops["version"].array.isna()
+    has_null = ops["parts"].astype("string").str.contains("[null", regex=False).to_numpy(dtype=bool, na_value=False)
+    return int(single.sum()) + sum(
+        any(version is None and value is not None for version, value in json.loads(parts).values())
+        for parts in deadline.watch(ops["parts"][is_answered & has_null])
+    )
+
+
 def _check(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
     try:
+        if count := _count_without_version(run.ops, deadline):
+            lack = f"the column version, or a version in parts, is null in {counted(count, 'answer')}"
+            return _unchecked(run, f"{lack}: the check needs the version of each value that was read or written")
         lost = first_lost_commit(run, deadline)  # first, because a search may use up the time
     except OutOfTime:
-        return _out_of_time(run, [])
+        return _unchecked(run, _OUT_OF_TIME)
     verdict = _check_history(run, deadline, states_max, progress)
     if (seed := seed_of(run)) is not None:  # a timeline is drawn from one part of the verdict, without the run
         keys = tuple(replace(each, seed=seed) for each in verdict.keys)
@@ -302,7 +335,7 @@ def _check_with_one_clock(
             run, killed, deadline, states_max, progress, has_older_keys
         )
     except OutOfTime:
-        return _out_of_time(run, gaps)
+        return _unchecked(run, *gaps, _OUT_OF_TIME)
     order, verdicts = found.order, found.verdicts
     if found.unnamed_write_count:
         gaps.append(f"{found.unnamed_write_count} batches of writes name no keys: what they wrote is not known")
@@ -328,6 +361,11 @@ def _check_with_one_clock(
         f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}{found.difficulties.get(v.key, '')}"
         for v in undecided
     ]
+    if count := found.unknown_appends_by_size:
+        doubts.append(
+            f"{counted(count, 'write')} of unknown outcome may make up for the size of a lost append, and the run "
+            "holds only hashes and sizes of values: record test data with record_values=True (--record-values)"
+        )
     if found.unnamed_read_count:
         doubts.append(f"{found.unnamed_read_count} reads name no keys: what they saw is not judged")
     if not found.has_results:
@@ -377,13 +415,19 @@ def _check_fast(
         progress(len(verdicts), len(verdicts))
     appends = np.flatnonzero((calls.effects == APPEND) & (calls.values >= 0))
     hashed = appends[calls.fingerprints[calls.values[appends]].str.contains("#", regex=False).to_numpy(dtype=bool)]
+    is_of_hashed = np.isin(calls.keys, calls.keys[hashed])
+    reads = is_of_hashed & ~calls.is_open & (calls.effects == READ) & (calls.required > 0) & (calls.values >= 0)
+    writes = is_of_hashed & calls.is_open & np.isin(calls.effects, (PUT, APPEND))
     return _Findings(
         order=OrderVerdict(judgement=Judgement.OK, fault="", calls=(), call_count=len(calls.keys), undecided_keys=()),
         verdicts=verdicts,
         judged_alone=(),
         begins_empty=_was_created(run) or bool(((calls.numbers == 1) & (calls.effects != DELETE)).any()),
         appends_by_size=bool(len(hashed)),
-        unknown_appends_by_size=int(calls.is_open[hashed].sum()),
+        unknown_appends_by_size=_count_before_a_read(
+            zip(calls.keys[writes].tolist(), calls.invoked[writes].tolist(), strict=True),
+            zip(calls.keys[reads].tolist(), calls.returned[reads].tolist(), strict=True),
+        ),
         has_results=not calls.is_open.all(),
         unnamed_write_count=calls.unnamed_write_count,
         unnamed_read_count=calls.unnamed_read_count,
@@ -406,7 +450,11 @@ def _check_fully(
         calls = [call for call in deadline.watch(calls) if _actor_of(call.key) not in killed]
     first_write = Written(version=1)
     begins_empty = _was_created(run) or any(call.result == first_write for call in calls)
-    hashed = Counter(call.outcome for call in calls if call.op is Op.APPEND and isinstance(call.value, ValueHash))
+    appends = (call for call in calls if call.op is Op.APPEND and call.outcome is not Outcome.NOT_DONE)
+    hashed_keys = {call.key for call in appends if isinstance(call.value, ValueHash)}
+    hashed = [call for call in calls if call.key in hashed_keys]
+    writes = (call for call in hashed if call.outcome is Outcome.UNKNOWN and call.op in (Op.PUT, Op.APPEND))
+    reads = (call for call in hashed if isinstance(call.result, Found) and isinstance(call.result.value, ValueHash))
     order = judge_by_version(calls, begins_empty=begins_empty, deadline=deadline)
     judged_alone = order.undecided_keys if any(call.key != calls[0].key for call in calls) else ()
     # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
@@ -420,7 +468,9 @@ def _check_fully(
         judged_alone=judged_alone,
         begins_empty=begins_empty,
         appends_by_size=bool(hashed),
-        unknown_appends_by_size=hashed[Outcome.UNKNOWN],
+        unknown_appends_by_size=_count_before_a_read(
+            ((call.key, call.invoked) for call in writes), ((call.key, call.returned or 0) for call in reads)
+        ),
         has_results=any(call.outcome is Outcome.OK for call in calls),
         unnamed_write_count=unnamed_write_count,
         unnamed_read_count=unnamed_read_count,
@@ -428,10 +478,16 @@ def _check_fully(
     )
 
 
-def _out_of_time(run: Run, gaps: list[str]) -> RunVerdict:
+def _count_before_a_read(writes: Iterable[tuple[Hashable, int]], reads: Iterable[tuple[Hashable, int]]) -> int:
+    """Counts the (key, invocation) of `writes` that are not later than a (key, return) of `reads`."""
+    last_returns = dict(sorted(reads, key=itemgetter(1)))
+    return sum(key in last_returns and invoked <= last_returns[key] for key, invoked in writes)
+
+
+def _unchecked(run: Run, *reasons: str) -> RunVerdict:
     return RunVerdict(
         judgement=Judgement.UNKNOWN,
-        reasons=(*gaps, _OUT_OF_TIME),
+        reasons=reasons,
         keys=(),
         order=OrderVerdict(judgement=Judgement.UNKNOWN, fault="", calls=(), call_count=0, undecided_keys=()),
         judged_alone=(),

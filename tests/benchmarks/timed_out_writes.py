@@ -46,6 +46,8 @@ SHRUNK, GROWN = "many lost appends", "many doubled appends"
 """Appends that timed out cannot make up for so many bytes, so a run with hashes shows these faults too."""
 CHECK_PER_SIMULATION_MAX: Final = 2
 PLANTED_PER_SIMULATION_MAX: Final = 4 * CHECK_PER_SIMULATION_MAX
+BY_SIZE: Final = "unknown by size"
+"""The judgement on a run with hashes that has an order in which all sizes fit."""
 CHECK_MB_MAX: Final = 150
 LONE_SPEEDUP_MIN: Final = 20
 GUARD_RATIO_MAX: Final = 1.3
@@ -254,15 +256,15 @@ def run_timeouts(
         for form in ("values", "hashes"):
             here = (found := checks(rows, form))[ours]
             limit_s = CHECK_PER_SIMULATION_MAX * simulation_s
-            is_reached = here.judgement == "ok" and here.cpu_s <= limit_s and here.added_mb <= CHECK_MB_MAX
+            expected = BY_SIZE if form == "hashes" and "append" in workload.writes else "ok"
+            is_reached = here.judgement == expected and here.cpu_s <= limit_s and here.added_mb <= CHECK_MB_MAX
             run = f"{name}: {workload.operations:,}, {unknown:.0%} unknown, {form}"
-            yield row(run, found, f"OK, {limit_s:.1f} s, {CHECK_MB_MAX} MB", is_reached)
+            yield row(run, found, f"{expected.upper()}, {limit_s:.1f} s, {CHECK_MB_MAX} MB", is_reached)
             for fault in workload.faults:
                 here = (found := checks(planted(rows, fault), form))[ours]
                 limit_s = PLANTED_PER_SIMULATION_MAX * simulation_s
                 is_found = here.judgement == "illegal" and here.has_smallest_prefix and here.cpu_s <= limit_s
-                may_hide = form == "hashes" and "append" in workload.writes and fault not in (SHRUNK, GROWN)
-                is_hidden = may_hide and here.judgement == "ok"  # an OK is an order in which all sizes fit
+                is_hidden = here.judgement == BY_SIZE and fault not in (SHRUNK, GROWN)
                 yield row(f"  with {fault}", found, f"ILLEGAL, {limit_s:.1f} s", None if is_hidden else is_found)
 
     for name, count in GUARDS.items():
@@ -285,7 +287,9 @@ def _check(path: Path, budget_s: float) -> Check:
     before_mb, began_s = _peak_mb(), time.process_time()
     verdict = check_run(run, time_budget_s=budget_s)
     has_prefix = bool(verdict.illegal) and all(each.is_smallest for each in verdict.illegal)
-    return Check(verdict.judgement.value, time.process_time() - began_s, _peak_mb() - before_mb, _peak_mb(), has_prefix)
+    is_by_size = len(verdict.reasons) == 1 and "make up for the size" in verdict.reasons[0]
+    judgement = BY_SIZE if is_by_size else verdict.judgement.value
+    return Check(judgement, time.process_time() - began_s, _peak_mb() - before_mb, _peak_mb(), has_prefix)
 
 
 def _peak_mb() -> float:

@@ -26,15 +26,15 @@ def recorded(path: Path, rows: list[Row], *, reveals_values: bool = True) -> Run
     return analysis.load_run(path)
 
 
-def test_twelve_appends_that_took_effect_but_timed_out_are_ok(tmp_path: Path) -> None:
+def test_twelve_appends_that_took_effect_but_timed_out_are_ok_with_values(tmp_path: Path) -> None:
     rows = runs.simulate_lone_client()
     run = recorded(tmp_path / "values", rows)
     older = replace(run, ops=run.ops.drop(columns="new_bytes", errors="ignore"))
     hashed = recorded(tmp_path / "hashes", rows, reveals_values=False)
     verdicts = [analysis.check_run(each, memory_budget_mb=MEMORY_MB) for each in (run, older, hashed)]
-    assert [verdict.judgement for verdict in verdicts] == [Judgement.OK] * 3
-    warnings = ["can pass, because 12 appends of unknown outcome" in " ".join(each.limits) for each in verdicts]
-    assert warnings == [False, False, True]
+    assert [verdict.judgement for verdict in verdicts] == [Judgement.OK, Judgement.OK, Judgement.UNKNOWN]
+    (reason,) = verdicts[2].reasons
+    assert reason.startswith("12 writes of unknown outcome may make up for the size of a lost append")
 
 
 @pytest.mark.parametrize("name", ["appends", "mixed"])
@@ -44,7 +44,8 @@ def test_a_true_run_is_ok_and_a_planted_fault_has_a_smallest_failing_prefix(tmp_
     assert sum(row["status"] == "unknown" for row in rows) > 30
     for reveals_values in (True, False):
         run = recorded(tmp_path / str(reveals_values), rows, reveals_values=reveals_values)
-        assert analysis.check_run(run, memory_budget_mb=MEMORY_MB)
+        verdict = analysis.check_run(run, memory_budget_mb=MEMORY_MB)
+        assert (bool(verdict), all(verdict.keys)) == (reveals_values, True)
     for fault in workload.faults:
         verdict = analysis.check_run(recorded(tmp_path / fault, runs.planted(rows, fault)), memory_budget_mb=MEMORY_MB)
         assert verdict.judgement is Judgement.ILLEGAL, fault
