@@ -1,6 +1,6 @@
 """Keeps code that runs in a simulation away from real stores. Outside `sim.task` and `explore`, it does nothing.
 
-A worker finds its store by name, as in `kv.connect("jobs")`. In a simulated task, every name means the simulated store.
+A worker finds its store by name, as in `kv.connect("jobs")`. In a simulated task, that means the simulated store.
 While `explore` runs a scenario, a name means no store anywhere else: a run that used a real store, or a test's store in
 memory, would pass without having met a fault, and might change real data.
 """
@@ -18,10 +18,13 @@ C = TypeVar("C")
 
 
 class RedirectingTask(Protocol):
-    """What `connect` and `start` need of the task that calls them."""
+    """What `connect`, `start` and `shutdown` need of the task that calls them."""
 
     def connect(self, kind: type[C], **options: Any) -> C:
         """Returns a new client of the simulated store. `options` are those of `Simulation.connect`."""
+
+    def use_store(self, name: str | None, *, delete_data: bool = False) -> None:
+        """Raises `UnsupportedEnvironment` for a second store, and for one that was deleted."""
 
 
 class _ThisThread(threading.local):

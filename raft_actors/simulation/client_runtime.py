@@ -65,6 +65,7 @@ class SimulatedRuntime(ClientRuntime):
 
     def process_id(self) -> int:
         self._time.require_caller()  # a recorded operation asks this first, and must not use up a number
+        self._time.use_store()
         return self._process_id
 
     def host_name(self) -> str:

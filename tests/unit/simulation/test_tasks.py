@@ -95,12 +95,12 @@ class TestRunning:
 
     def test_every_client_of_a_task_is_its_own_and_has_its_label(self, sim: Sim) -> None:
         def worker(store: kv.Client, aio: Any, queue: Any, election: Any, survivor: list[int]) -> float:
-            for client in (store, kv.start("a"), kv.connect("b", label="other"), sim.connect()):
+            for client in (store, kv.start("a"), kv.connect("a", label="other"), sim.connect()):
                 client.counter("n").add()
             asyncio.run(aio.counter("n").add())
             queue.put(survivor.pop())
             election.run(lambda term: None)
-            kv.shutdown("a", delete_data=True)
+            kv.shutdown("a")
             return store._calls.timeout_s
 
         store, survivor = sim.connect(timeout_s=77), [7]
@@ -109,14 +109,42 @@ class TestRunning:
         assert {row["src"] for row in sim.faults.counts() if row["part"] == "request"} == {"client-0", "ann"}
         assert (store.get("n"), store.queue("q").get(), survivor) == (5, 7, [])
 
-    def test_so_are_those_of_a_users_own_class(self) -> None:
+    @pytest.mark.parametrize("call", [kv.connect, kv.start, kv.shutdown])
+    def test_a_second_store_is_rejected(self, sim: Sim, call: Callable[[str], object]) -> None:
+        sim.gather(sim.task(kv.start, "staging"))
+        with pytest.raises(UnsupportedEnvironment, match="named 'staging', so 'prod' is not simulated"):
+            sim.gather(sim.task(call, "prod"))
+
+    def test_a_deleted_store_is_not_used_again(self, sim: Sim) -> None:
+        def main() -> None:
+            kv.shutdown("a", delete_data=True)  # there is nothing to delete yet
+            kv.start("a").put("a", 1, lease=kv.connect("a").lease(ttl_s=5))
+            kv.shutdown("a", delete_data=True)
+
+        sim.gather(sim.task(main))
+        sim.sleep(6)  # the renewals of a lease are no mistake of the user's
+        assert sim._time.misuse is None
+        for use in (lambda: sim.connect().get("a"), lambda: sim.gather(sim.task(kv.start, "a"))):
+            with pytest.raises(UnsupportedEnvironment, match="leave delete_data out"):
+                use()
+
+    def test_nor_is_a_deleted_group(self) -> None:
+        with raft_actors.simulate(members=1, state_machine=CorrectBank) as sim:
+            group = sim.connect()
+            sim.gather(sim.task(lambda: raft_actors.connect("a").shutdown(delete_data=True)))
+            with pytest.raises(UnsupportedEnvironment, match="leave delete_data out"):
+                group.query(b"")
+
+    def test_the_same_goes_for_a_users_own_class(self) -> None:
         def worker(group: Any, aio: Any) -> bytes:
             group.submit(b"1")
             asyncio.run(aio.submit(b"2"))
             raft_actors.start("a", CorrectBank).shutdown()
             with pytest.raises(ConfigError, match=r"call raft_actors\.connect"):
-                kv.connect()
-            return raft_actors.connect("b").submit(b"3")
+                kv.connect("a")
+            with pytest.raises(UnsupportedEnvironment, match="has one store"):
+                raft_actors.start("b", CorrectBank)
+            return raft_actors.connect("a").submit(b"3")
 
         with raft_actors.simulate(members=1, state_machine=CorrectBank) as sim:
             assert sim.gather(sim.task(worker, sim.connect(), sim.connect().aio)) == [b"3"]
