@@ -65,11 +65,11 @@ def draw_list(rng: Random, clients: Sequence[str], members: int, length_s: float
 
 
 def draw_long_list(
-    rng: Random, clients: Sequence[str], tasks: Sequence[str], length_s: float, drivers: Collection[str] = ()
+    rng: Random, clients: Sequence[str], tasks: Sequence[str], length_s: float, may_kill: Callable[[str], bool]
 ) -> list[Entry]:
     """Like `draw_list`, with one lane: cuts that may outlast a lease, and kills and pauses of tasks.
 
-    `drivers` are the tasks that are only paused, because Ray starts no driver again.
+    `may_kill` is asked before each kill. If it says no, the task is paused instead.
     """
 
     def draw() -> Entry:
@@ -77,7 +77,7 @@ def draw_long_list(
         if kind == "cut":
             return _cut(rng, clients, (7, LONG_S, LONG_S))
         task, long_s = rng.choice(tasks), _about(rng, (7, LONG_S))
-        kind = "pause" if task in drivers else kind
+        kind = kind if kind == "pause" or may_kill(task) else "pause"
         if kind == "down":
             return long_s, "kill", task, {"stay_down": True}
         return RESTART_S if kind == "kill" else long_s, kind, task
@@ -85,22 +85,13 @@ def draw_long_list(
     return _lane(rng, length_s, draw) if clients else []
 
 
-def draw_aimed(
-    rng: Random,
-    writes: Sequence[Write],
-    tasks: Collection[str],
-    partitioned: int,
-    drivers: Collection[str] = (),
-    replies: Sequence[Write] = (),
-) -> Iterator[Entry]:
-    """Yields one fault of each kind for each write, and a kill for each reply of a remote call, in a random order.
+def draw_aimed(rng: Random, writes: Sequence[Write], tasks: Collection[str], partitioned: int) -> Iterator[Entry]:
+    """Yields one fault of each kind for each write, in a random order.
 
     `partitioned` is the number of members if partitions are wanted, and else 0. Only a stale read notices them.
     """
     kinds = ["isolate", "drop", *(["partition"] * 2 if partitioned > 1 else [])]
-    aims = [(write, kind) for write in writes for kind in kinds + ["kill", "pause"] * (write.client in tasks)]
-    aims = [(write, kind) for write, kind in aims if kind != "kill" or write.client not in drivers]
-    aims += [(reply, "kill before the reply") for reply in replies]
+    aims = [(write, kind) for write in writes for kind in kinds + ["pause"] * (write.client in tasks)]
     rng.shuffle(aims)
     for (at_us, client), kind in aims:
         lead_us, long_s = 1, _about(rng, (LONG_S,))
@@ -109,10 +100,6 @@ def draw_aimed(
                 fault: Entry = long_s, kind, client, {"held": True}
             case "drop":  # it takes effect, and its caller does not learn that
                 fault = long_s, kind, {"reply": 1, "dst": client}
-            case "kill":  # before the write has left the process, or just afterwards
-                lead_us, fault = rng.choice((1, -1)), (RESTART_S, kind, client)
-            case "kill before the reply":  # the call has had all its effects, and Ray repeats it
-                lead_us, fault = -1, (RESTART_S, "kill", client)
             case "pause":
                 lead_us, fault = rng.choice(PAUSE_LEADS_US), (long_s, kind, client)
             case _:  # some members miss the write

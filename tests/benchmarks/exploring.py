@@ -24,6 +24,7 @@ from raft_actors.simulation.explore.trial import Trial
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.turns import REPOSITORY
 from tests.support.simulation import examples, planted_bugs, published_bugs
+from tests.support.simulation.crash_bugs import CRASH_BUGS, README_BUGS
 from tests.support.simulation.planted_bugs import Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 
@@ -36,6 +37,10 @@ RUNS_WITHOUT_STALLS: Final = 300
 """Likewise."""
 EXAMPLES: Final = "examples"
 """Stands for the programs of docs/examples, among the names of the bugs."""
+CRASHES: Final = "crashes"
+"""Likewise, for the bugs that one crash shows."""
+CRASH_SEEDS: Final = 20
+CRASH_RUNS: Final = 40
 EXAMPLE_RUNS: Final = 10
 """Of a search, and of its shrinking. A run of the crawler takes over a second."""
 
@@ -46,7 +51,9 @@ def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callab
     others_s = others_without_s = 0.0
     if EXAMPLES in names:
         yield from _example_figures(seeds, say)
-        names = [name for name in names if name != EXAMPLES]
+    if CRASHES in names:
+        yield from _crash_figures(range(seeds.start, seeds.start + CRASH_SEEDS), clean_runs, say)
+    names = [name for name in names if name in BUGS]
     for name in names:
         bug, found, runs, cpu_s, without_s = BUGS[name], list[Counterexample](), list[float](), 0.0, 0.0
         for seed in seeds:
@@ -100,6 +107,20 @@ def _cpu_s_without_stalls(program: Program, seed: int, with_stalls_s: float) -> 
     with mock.patch.object(search, "trials", other_trials):
         _explore(program, seed=seed, runs=RUNS_WITHOUT_STALLS)
     return time.process_time() - began_s
+
+
+def _crash_figures(seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
+    for name, bug in CRASH_BUGS.items():
+        with mock.patch.object(shrinking, "RUNS_MAX", 0):  # one kill is all that these runs have
+            searches = [_explore(bug.wrong, seed=seed, runs=CRASH_RUNS) for seed in seeds]
+        runs = [each.runs for each in searches if each is not None]
+        say(f"{name}: found in the runs {runs}")
+        yield Figure(name=f"{name}: found within {CRASH_RUNS} runs", value=len(runs), unit="seeds", at_least=len(seeds))
+        runs_max = 6 if name in README_BUGS else None
+        yield Figure(name=f"{name}: runs until found, at most", value=max(runs, default=None), at_most=runs_max)
+        if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
+            say(f"{name}, corrected: {alarm}")
+        yield Figure(name=f"{name}: alarms in {clean_runs} corrected runs", value=int(alarm is not None), at_most=0)
 
 
 def _example_figures(seeds: range, say: Callable[[str], None]) -> Iterator[Figure]:

@@ -9,6 +9,7 @@ from raft_actors.errors import ConfigError
 from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.schema import Row
+from raft_actors.simulation.explore.crash_points import CrashPoint
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
 from raft_actors.simulation.explore.trial import Trial, TrialResult
@@ -26,9 +27,12 @@ class Outline:
     tasks: list[str] = field(default_factory=list)
     drivers: set[str] = field(default_factory=set)
     """The tasks that are never killed."""
+    ray_tasks: set[str] = field(default_factory=set)
+    """The tasks and actors with `@ray.remote`, whose death may end a job."""
     writes: list[Write] = field(default_factory=list)
-    replies: list[Write] = field(default_factory=list)
-    """When a remote call has ended in its task or actor."""
+    crash_points: list[CrashPoint] = field(default_factory=list)
+    """With those of the drivers."""
+    has_replies: bool = False
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -61,10 +65,11 @@ class _Watcher:
         if not self._is_done:  # a pause at the very microsecond would not yet find the task
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, task))
 
-    def _note_reply(self, callee: str, caller: str) -> None:
+    def _note_reply(self, callee: str, caller: str, name: str) -> None:
         if not self._is_done:  # a Ray program need not call the store
-            self._outline.has_calls = True
-            self._outline.replies.append(Write(self._elapsed_us, callee))
+            self._outline.has_calls = self._outline.has_replies = True
+            line = callee.rpartition("-")[0], name
+            self._outline.crash_points.append(CrashPoint(self._elapsed_us + 1, callee, line))
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, caller))
 
     def _note_operation(self, row: Row) -> None:
@@ -85,6 +90,9 @@ class _Watcher:
         self._outline.has_calls = True
         if method == "submit":
             self._outline.writes.append(Write(self._elapsed_us, client))
+            if is_task and not (task := self._sim._tasks[client]).has_ended:
+                line = task.process.waiting_place(), *dict.fromkeys(task.process.loop.waiting_places())
+                self._outline.crash_points += [CrashPoint(self._elapsed_us + side, client, line) for side in (-1, 1)]
         elif method == "query" and decode_query(data).consistency == "stale":
             self._outline.has_stale_reads = True
 
@@ -99,6 +107,7 @@ class _Watcher:
         outline.clients = [label for label in sim._recorder.clients if label not in silent]
         outline.drivers = sim._ray.drivers  # a task may turn out to be one after `heal`
         outline.tasks = list(map(str, sim._tasks))
+        outline.ray_tasks = {str(label) for label, task in sim._tasks.items() if not task.is_plain}
         outline.has_begun_task = any(task.has_begun for task in sim._tasks.values())
 
 
@@ -142,7 +151,7 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "the final checks; if a final check has to write, make it with sim.connect"
         )
     has_ray_processes = any(task.is_remote for task in result.sim._tasks.values())
-    if result.error is None and has_ray_processes and not (outline.replies or outline.task_methods):
+    if result.error is None and has_ray_processes and not (outline.has_replies or outline.task_methods):
         raise ConfigError(
             "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "

@@ -90,8 +90,8 @@ def _what_failed(result: TrialResult) -> str:
     is_only_the_member = isinstance(error, PeerFailed) and stopped is not None
     if not is_only_the_member:
         lines += _error_lines(error)
-    if type(error).__module__ == "ray.exceptions":  # its first note says which process has died, and why
-        lines += getattr(error, "__notes__", [])[:1]
+    for note in getattr(error, "__notes__", [])[:1]:  # on Ray's error, it says which process has died, and why
+        lines += [note] if type(error).__module__ == "ray.exceptions" or note.endswith(USED_UP) else []
     if place is not None:
         source = linecache.getline(place.file, place.line).strip()
         where = f"  in {place.function} ({os.path.basename(place.file)}:{place.line})"

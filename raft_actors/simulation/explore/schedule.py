@@ -1,4 +1,4 @@
-"""Decides the faults of each run. Three kinds of runs take turns:
+"""Decides the faults of each run. Beside the runs at crash points (crash_points.py), three kinds take turns:
 
 *Random runs* have a seed of their own, and a list from `draw_list`.
 
@@ -12,7 +12,7 @@ faults at any time, which also finds the bugs that need several of them, or anot
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
@@ -20,9 +20,11 @@ from typing import Any, Final
 from raft_actors.config import RaftConfig
 from raft_actors.faults.random_lists import draw_aimed, draw_list, draw_long_list
 from raft_actors.kv.config import Config
+from raft_actors.simulation.explore.crash_points import kills_at
 from raft_actors.simulation.explore.outline import Outline
 from raft_actors.simulation.explore.stalls import draw_stalls
 from raft_actors.simulation.explore.trial import Trial
+from raft_actors.simulation.tasks.job import JOB_RUNS_MAX
 
 RUNS_MAX: Final = 99_999
 """The runs of the seed s are simulated with the seeds from `s * (RUNS_MAX + 1)` on, so two values share no run."""
@@ -30,6 +32,11 @@ SNAPSHOT_LOG_BYTES: Final = (256, 256, 256, 2048, None)
 """What a run draws. None keeps the default, with which a test never takes a snapshot."""
 LONG_EVERY: Final = 4
 """One in this many aimed runs is replaced."""
+
+
+def crash_trials(calm: Trial, outline: Outline) -> list[Trial]:
+    points = [point for point in outline.crash_points if point.task not in outline.drivers]
+    return [replace(calm, faults=[kill]) for kill in kills_at(points)]
 
 
 def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
@@ -55,16 +62,20 @@ def random_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
 
 def _aimed_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:
     partitioned = outline.members if outline.has_stale_reads else 0
-    aims = draw_aimed(
-        Random(f"{calm.seed}/aims"), outline.writes, outline.tasks, partitioned, outline.drivers, outline.replies
-    )
+    aims = draw_aimed(Random(f"{calm.seed}/aims"), outline.writes, outline.tasks, partitioned)
     for number in itertools.count(1):
         if number % LONG_EVERY and (fault := next(aims, None)) is not None:
             yield replace(calm, faults=[fault])
         else:
             rng = Random(f"{(seed := calm.seed + RUNS_MAX + 1 - number)}/faults")
-            faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s, outline.drivers)
+            faults = draw_long_list(rng, outline.clients, outline.tasks, outline.length_s, _kill_rule(outline))
             yield replace(calm, seed=seed, faults=faults, options=_draw_snapshots(rng, calm.options))
+
+
+def _kill_rule(outline: Outline) -> Callable[[str], bool]:
+    """Returns whether one list may kill a task. Ray restarts no driver, and enough kills would end any job for good."""
+    kills = itertools.count(1)
+    return lambda task: task not in outline.drivers and (task not in outline.ray_tasks or next(kills) < JOB_RUNS_MAX)
 
 
 def _stalled_trials(calm: Trial, outline: Outline) -> Iterator[Trial]:

@@ -6,10 +6,9 @@ import inspect
 import logging
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 from raft_actors.cluster.caller.arguments import record_root
@@ -26,7 +25,7 @@ from raft_actors.simulation.explore.report import (
     format_report,
     message_of_flaw,
 )
-from raft_actors.simulation.explore.schedule import RUNS_MAX, trials
+from raft_actors.simulation.explore.schedule import RUNS_MAX, crash_trials, trials
 from raft_actors.simulation.explore.shrinking import shorten, shrink
 from raft_actors.simulation.explore.story import frame_of, run_and_log_calls, text_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
@@ -44,11 +43,11 @@ def explore(
 ) -> dict[str, Any]:
     """Runs a scenario in many simulations under random faults, and shrinks the first failure to the fewest faults.
 
-    A first run has no faults, and shows how long the scenario takes and which clients and tasks it has, and when
-    they write. The later runs cut those clients off; kill and pause the tasks; kill, pause and separate members; slow
-    down disks; and lose, repeat and reorder messages. Some faults begin just before or after a write, and some runs
-    only stall tasks briefly, to reorder their calls. Each fault ends by itself. Most runs take frequent snapshots,
-    unless `config` sets `snapshot_log_bytes`.
+    A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write of a
+    task or an actor, and before each remote call's reply. Every other run then tries a kill at one of them, until each
+    has had one. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow
+    down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
+    itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -71,13 +70,13 @@ def explore(
             `kv.testing.assert_deterministic`, without queries. They run in other processes, so pass False if the class
             needs a test's patch. A class that those processes cannot load is skipped, with a `RuntimeWarning`.
         **options: Arguments of `simulate`, such as `members` and `state_machine`. `time_limit_s` defaults to 300 s
-            for the first run. For a later run, it defaults to the first run's length, plus the lengths of the faults,
-            plus 120 s. `record_dir` gets only the run of a failure.
+            for the first run. For a later run, it defaults to the first run's length, once more for each kill of a
+            task, plus the lengths of the faults, plus 120 s. `record_dir` gets only the run of a failure.
 
     Returns:
-        What was tried without finding a failure, which is no proof that there is none: the number of "runs", and in
-        "faults" how many of each kind took effect. For example, `{"runs": 400, "faults": {"kill": 143, ...}}`. If
-        Ray's error has ended some runs, because a kill left no retry, "out_of_retries" is their number.
+        What was tried without finding a failure, which is no proof that there is none: the number of "runs", of
+        "crash_points" and of "crash_points_tried", and in "faults" how many of each kind took effect. If all crash
+        points were tried, no single crash at a call breaks the first run's order of events.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -87,7 +86,7 @@ def explore(
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
-            a call before `heal`. Or each run that killed or paused a task ran out of retries.
+            a call before `heal`.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -117,29 +116,20 @@ def _search(
             recorded, steps = run_and_log_calls(calm, record_dir)
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
-    effective, out_of_retries, has_hit_a_task = Counter[str](), 0, False
-    for number, trial in enumerate(islice(trials(replace(calm, calm_s=first.ended_s), outline), runs), 1):
+    calm = replace(calm, calm_s=first.ended_s)
+    crashes, others = crash_trials(calm, outline), trials(calm, outline)
+    effective, tried_count = Counter[str](), 0
+    for number in range(1, runs + 1):
+        is_crash = number % 2 == 1 and number // 2 < min(len(crashes), runs // 2)
         show(f"searching: run {number} of {runs}")
-        result = trial.run()
+        result = (crashes[number // 2] if is_crash else next(others)).run()
         if result.error is not None:
             raise _counterexample(result, number, first, outline.length_s, record_dir, show)
         rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"]]
         effective.update(row["kind"] for row in rows)
-        out_of_retries += result.is_out_of_retries
-        has_hit_a_task |= not result.is_out_of_retries and any(_has_hit_a_task(row, result) for row in rows)
-    if out_of_retries and not has_hit_a_task:
-        raise ConfigError(
-            f"each of the {out_of_retries} runs that killed or paused a task has ended because a kill used up its "
-            "retries, so no such run reached the checks: allow more runs, so that some only pause a task. To test "
-            "kills too, set max_retries, or max_restarts and max_task_retries, or catch Ray's error in the program"
-        )
-    tried = {"runs": runs, "faults": dict(effective.most_common())}
-    return tried | {"out_of_retries": out_of_retries} if out_of_retries else tried
-
-
-def _has_hit_a_task(fault: Mapping[str, Any], result: TrialResult) -> bool:
-    """A pause counts, or a correct program without retries could never pass: each kill may end it with Ray's error."""
-    return fault["kind"] in ("kill", "pause") and fault["target"] in result.sim._tasks
+        tried_count += is_crash and bool(rows)
+    faults = dict(effective.most_common())
+    return {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
 
 
 def _check_arguments(scenario: object, runs: object, seed: object) -> None:

@@ -11,18 +11,18 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.client.redirection import without_real_stores
 from raft_actors.errors import ConfigError, PeerFailed
+from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.ray_calls import gate
 from raft_actors.simulation.ray_calls.objects import origin_of
 from raft_actors.simulation.simulation import Simulation, simulate
-from raft_actors.simulation.tasks.retries import USED_UP
 
 Scenario: TypeAlias = Callable[[Simulation[Any]], object]
 
 SPARE_S: Final = 120
-"""Virtual seconds that a run may take beyond the first run and its own faults."""
+"""Virtual seconds that a run may take beyond its faults and the first run, which each kill of a task may repeat."""
 FIRST_RUN_S: Final = 300
 """The default time limit of the first run. With the hour of `simulate`, a deadlock would take minutes to report."""
 ALSO_FAILURES: Final = ("Failed", "CancelledError")
@@ -56,7 +56,8 @@ class Trial:
         if self.calm_s is None:
             arguments.setdefault("time_limit_s", FIRST_RUN_S)
         else:
-            arguments.setdefault("time_limit_s", round(self.calm_s + sum(each[1] for each in self.faults)) + SPARE_S)
+            work_s = self.calm_s * (1 + sum(each[2] == "kill" and each[3] not in ROLES for each in self.faults))
+            arguments.setdefault("time_limit_s", round(work_s + sum(each[1] for each in self.faults)) + SPARE_S)
         return arguments
 
     def run(self, record_dir: str | None = None) -> TrialResult:
@@ -92,8 +93,6 @@ class Trial:
         if (misuse := sim._time.misuse) is not None:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
         stopped = None if error is None else member_failure(sim._world)
-        if error is not None and stopped is None and _has_used_up_retries(error):
-            return TrialResult(self, sim, ended_s, None, None, is_out_of_retries=True)
         return TrialResult(self, sim, ended_s, error, stopped)
 
 
@@ -109,8 +108,6 @@ class TrialResult(NamedTuple):
     member_failure: PeerFailed | None
     has_drawn: bool = False
     """Whether the run has used the module `random`."""
-    is_out_of_retries: bool = False
-    """Whether the run has ended with Ray's error for a kill that left no retry. That is neither a pass nor a bug."""
 
     @property
     def symptom(self) -> Symptom | None:
@@ -138,12 +135,6 @@ def _origin(error: BaseException) -> tuple[BaseException, Place | None]:
         cause, place = remote
         return first_of(cause), place or _deepest_place(error)
     return _origin(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else (error, _deepest_place(error))
-
-
-def _has_used_up_retries(error: BaseException) -> bool:
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(_has_used_up_retries, error.exceptions))
-    return any(note.endswith(USED_UP) for note in getattr(first_of(error), "__notes__", ()))
 
 
 def _deepest_place(error: BaseException) -> Place | None:

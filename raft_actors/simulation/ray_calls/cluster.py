@@ -68,7 +68,7 @@ class VirtualRay:
         self._label_counts = Counter[str]()
         self._exported: dict[object, Parcel] = {}
         self.run_function: Callable[..., Any] = lambda label, name, code, args, kwargs: code(*args, **kwargs)
-        self.on_reply: Callable[[str, str], object] = lambda callee, caller: None
+        self.on_reply: Callable[[str, str, str], object] = lambda callee, caller, name: None
         self.on_death: Callable[[str, str], object] = lambda label, words: None
         """Like the two above, this lets `explore` watch. It gets the deaths that the program itself has caused."""
 
@@ -135,7 +135,7 @@ class VirtualRay:
             if process.is_alive:  # the end of the simulation runs the events of the dead too
                 deliver()
 
-        self.on_reply(process.label, call.caller.process.label)
+        self.on_reply(process.label, call.caller.process.label, call.name)
         self.unsent_replies[process] += 1
         process.after(self.hop_us(), send)
 

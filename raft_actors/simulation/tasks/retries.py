@@ -11,7 +11,7 @@ from raft_actors.errors import UnsupportedEnvironment
 TASK_RETRIES: Final = 3
 """Ray's default for `max_retries`."""
 USED_UP: Final = "an injected kill has used up the retries"
-"""The end of a note on Ray's error. The program has asked for no more retries, so to `explore` that error is no bug."""
+"""The end of a note on Ray's error. A job that ends with such an error is submitted again (job.py)."""
 
 
 @dataclass

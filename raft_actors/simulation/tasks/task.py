@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -67,9 +68,11 @@ class SimulatedTask:
         arguments: Sequence[Any] = (),
         retries: Retries | None = None,
         give_up: Callable[[str], object] | None = None,
+        at_most_once: bool = False,
     ) -> None:
         self.is_plain, self.is_remote = retries is None, give_up is not None
-        self._retries = retries or Retries(-1)
+        self._all_retries = retries or Retries(-1)
+        self._retries = replace(self._all_retries, left=0) if at_most_once else replace(self._all_retries)
         self._give_up = give_up or (lambda reason: self._end(None, with_reason(WorkerCrashedError(), reason)))
         self._was_hit = False
         """Whether an injected kill has spent one of the retries."""
@@ -105,6 +108,12 @@ class SimulatedTask:
     def restart(self) -> None:
         if not self.has_ended and not self.process.is_alive:
             self.processes.append(self._new_process())
+
+    def submit_again(self) -> None:
+        """Starts a task that has ended, with all its retries."""
+        self._retries, self._outcome = replace(self._all_retries), self._time.loop.create_future()
+        self.has_ended = self._was_hit = False
+        self.restart()
 
     def lose_process(self) -> None:
         """Kills the process, which spends a retry."""

@@ -181,7 +181,10 @@ class TestScan:
 
     def test_scan_mentions_more_keys_only_if_there_are_any(self, store: Client) -> None:
         store.put_many({"a": 1, "b": 2, "c": 3})
-        assert "Stopped at 2 keys. To continue, run: raft-kv --name default scan --limit 2 --start-after b" in run_ok("scan", "--limit", "2").stderr
+        assert (
+            "Stopped at 2 keys. To continue, run: raft-kv --name default scan --limit 2 --start-after b"
+            in run_ok("scan", "--limit", "2").stderr
+        )
         for words in (["--limit", "3"], ["--limit", "1", "--start-after", "b"], ["x", "--limit", "1"]):
             assert run_ok("scan", *words).stderr == ""
 

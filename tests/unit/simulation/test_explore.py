@@ -121,7 +121,7 @@ class TestFailures:
         assert "at 0 s, for 6 s: client 'ann' is cut off" in str(failure), "the call's timeout ends at 5.1 s"
         assert "On Ray" not in str(failure)
         tried = explore(lambda sim: sim.connect("ann", timeout_s=None).put("a", 1), members=1, runs=2)
-        assert tried == {"runs": 2, "faults": {"isolate": 2}}
+        assert tried == {"runs": 2, "crash_points": 0, "crash_points_tried": 0, "faults": {"isolate": 2}}
 
     def test_a_lease_that_ends_gets_advice_that_works(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def once(sim: Any) -> None:
@@ -138,7 +138,7 @@ class TestFailures:
 
         draw_always(monkeypatch, (0.5, 9, "isolate", "ann", {"held": True}))
         assert "can outlast a lease, even with timeout_s=None" in str(failure_of(once, members=1))
-        assert explore(again, members=1, runs=1) == {"runs": 1, "faults": {"isolate": 1}}
+        assert explore(again, members=1, runs=1)["faults"] == {"isolate": 1}
 
     def test_a_stopped_member_is_reported_before_the_call_that_failed(self) -> None:
         failure = failure_of(lambda sim: sim.connect().submit(b"poison"), state_machine=Fragile, members=1)
@@ -248,14 +248,7 @@ class TestAiming:
             sim.gather(sim.task(worker, sent := [], label="ann"))
             assert len(sent) == 1
 
-        def draw_both_kills(rng: Any, *outline: Any) -> Iterator[Any]:
-            drawn = (fault for _ in range(20) for fault in draw_aimed(rng, *outline))
-            return (fault for fault in drawn if fault[2] == "kill")
-
-        draw_aimed = schedule.draw_aimed
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(schedule, "draw_aimed", draw_both_kills)
-            failure = failure_of(scenario, members=1)
+        failure = failure_of(scenario, members=1, runs=2)
         assert "task 'ann' is killed, and restarts\nThis can happen on Ray too, but" in str(failure)
         with pytest.raises(AssertionError, match="2 == 1"):
             exec(failure.code, {"scenario": scenario})
@@ -270,11 +263,11 @@ class TestAiming:
             runs = list(itertools.islice(schedule.trials(first.trial, outline), 400))
             aimed = [fault for run in runs if run.seed == 0 for fault in run.faults]
             aimed = [fault for fault in aimed if fault[2] != "pause" or fault[1] > 2.5]  # without the stalls
-            assert len(aimed) == len(outline.writes) * (6 if consistency == "stale" else 4)
+            assert len(aimed) == len(outline.writes) * (5 if consistency == "stale" else 3)
             assert {run.seed for run in runs} >= set(range(1, 201))
             return {(kind, length_s > 15.45) for _, length_s, kind, *_ in aimed}
 
-        usual = {("isolate", True), ("drop", True), ("pause", True), ("kill", False)}
+        usual = {("isolate", True), ("drop", True), ("pause", True)}
         assert aimed_kinds("linearizable") == usual
         assert aimed_kinds("stale") == usual | {("partition", False)}
 

@@ -105,7 +105,10 @@ def test_the_corrected_programs_pass(monkeypatch: pytest.MonkeyPatch) -> None:
         raft_actors, "explore", partial(raft_actors.explore, runs=5, check_determinism=False), raising=False
     )
     bank = BANK.replace('json.dumps({"balance": self.balance})', "json.dumps(vars(self))")
-    on_ray = WRONG_TILL + RIGHT_TILL + EMAIL.replace("@ray.remote", "@ray.remote(max_retries=0)")
+    email = EMAIL.replace("@ray.remote", "@ray.remote(max_retries=0)").replace(
+        "sim.task(main)", "sim.task(main, at_most_once=True)"
+    )
+    on_ray = WRONG_TILL + RIGHT_TILL + email
     module = module_of(on_ray + WRONG_FUNCTIONS + RIGHT_FUNCTIONS + TESTS + WRONG_WORKER + RIGHT_WORKER + bank)
     for test in ("test_till", "test_email", "test_retries", "test_lock", "test_workers", "test_bank"):
         module[test]()

@@ -18,8 +18,6 @@ import ray
 from ray.exceptions import ActorDiedError, RayActorError, WorkerCrashedError
 
 from raft_actors import ConfigError, Counterexample, TimeLimitReached, UnsupportedEnvironment, explore, kv, simulate
-from raft_actors.simulation.explore import search
-from raft_actors.simulation.explore.trial import Trial
 from raft_actors.simulation.ray_calls import calls, cluster
 from tests.support.repository.blocks import DOCS
 from tests.support.simulation import examples
@@ -234,14 +232,13 @@ class TestProcesses:
 
 class TestStatedRetries:
     @pytest.mark.parametrize("retries", [0, 2])
-    @pytest.mark.parametrize("death", ["kill", "exit"])
-    def test_a_task_dies_when_they_are_used_up(self, sim: Sim, retries: int, death: str) -> None:
+    def test_a_task_dies_when_they_are_used_up(self, sim: Sim, retries: int) -> None:
         starts = []
 
         @ray.remote(max_retries=retries)
         def work() -> None:
             starts.append(1)
-            sim.faults.kill("task-1") if death == "kill" else os._exit(1)
+            os._exit(1)
 
         with pytest.raises(WorkerCrashedError):
             sim.gather(sim.task(work))
@@ -256,45 +253,13 @@ class TestStatedRetries:
 
 
 class TestExplore:
-    def test_a_task_without_retries_never_runs_twice(self) -> None:
-        @ray.remote(max_retries=0)
-        def pay() -> None:
-            kv.connect(timeout_s=None).counter("payments").add()
-
-        def scenario(sim: Sim) -> None:
-            sim.gather(sim.task(pay))
-            sim.faults.heal()
-            assert sim.connect().get("payments") == 1
-
-        assert explore(scenario, members=1, runs=12)["out_of_retries"] > 0
-
-    def test_no_search_passes_if_each_hit_has_used_up_the_retries(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        def trials(calm: Trial, _: object) -> Iterator[Trial]:
-            for faults in ([(0.5, 3, "kill", "task-1")], [(0.5, 1, "pause", "leader")]):
-                yield Trial(scenario=calm.scenario, seed=0, options=calm.options, faults=faults)
-
-        def scenario(retries: int) -> Callable[[Sim], object]:
-            return driving(ray.remote(max_retries=retries)(lambda: (kv.connect().put("a", 1), time.sleep(1))))
-
-        monkeypatch.setattr(search, "trials", trials)
-        with pytest.raises(ConfigError, match=r"used up its retries.*set max_retries"):
-            explore(scenario(0), members=1)
-        assert "out_of_retries" not in explore(scenario(1), members=1)
-
-    def test_a_program_without_retries_passes_only_once_a_pause_has_reached_the_checks(self) -> None:
-        scenario = driving(ray.remote(max_retries=0)(lambda: kv.connect(timeout_s=None).put("a", 1)))
-
-        with pytest.raises(ConfigError, match=r"used up its retries.*allow more runs"):
-            explore(scenario, members=1, runs=2)
-        assert explore(scenario, members=1, runs=16)["out_of_retries"] > 0
-
     @pytest.mark.parametrize("options", [{}, {"max_restarts": -1}], ids=["dead", "unavailable"])
     def test_rays_error_for_a_kill_is_no_bug_even_through_another_task(self, options: Any) -> None:
         @ray.remote(max_retries=-1)
         def ask() -> None:
             ray.get(Cell.options(**options).remote().read.remote())
 
-        assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=16)["out_of_retries"] > 0
+        assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=8)["crash_points_tried"] == 2
 
     def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
         def main(is_dropped: bool) -> None:
@@ -305,7 +270,7 @@ class TestExplore:
             time.sleep(1)
             ray.get_actor("cell")
 
-        assert explore(driving(lambda: main(False)), members=1, runs=40)["out_of_retries"] > 1
+        assert explore(driving(lambda: main(False)), members=1, runs=40)["faults"]["kill"] > 1
         assert "Failed to look up actor" in str(failure_of(driving(lambda: main(True))))
 
     @pytest.mark.parametrize("mistake", ["starts after heal", "does not wait"])
@@ -377,7 +342,7 @@ class TestExplore:
             replacements.append(len(replaced))
 
         replacements = list[int]()
-        assert "out_of_retries" not in explore(scenario, members=1, runs=40)
+        explore(scenario, members=1, runs=40)
         assert any(replacements)
 
     def test_a_stall_finds_a_race_between_remote_calls_and_the_story_has_their_lines(self) -> None:

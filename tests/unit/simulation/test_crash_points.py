@@ -1,0 +1,185 @@
+"""`explore` tries a kill at every crash point, and a job that a kill has ended is submitted again."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import ray
+from ray.exceptions import ActorDiedError, WorkerCrashedError
+
+from raft_actors import Counterexample, explore, kv, simulate
+from raft_actors.simulation.explore import schedule, shrinking
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.trial import Trial
+from tests.support.simulation.crash_bugs import README_BUGS
+from tests.support.simulation.planted_bugs import Sim
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def _no_shrinking(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
+
+
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    with simulate(members=1, time_limit_s=200) as given:
+        yield given
+
+
+def failure_of(scenario: Any, **options: Any) -> Counterexample:
+    with pytest.raises(Counterexample) as raised:
+        explore(scenario, members=1, **options)
+    return raised.value
+
+
+@ray.remote
+class Teller:
+    def add(self, *keys: str) -> None:
+        for key in keys:
+            kv.connect(timeout_s=None).counter(key).add()
+
+
+class TestCrashPoints:
+    @pytest.mark.parametrize("name", README_BUGS)
+    def test_one_crash_is_found_early_whatever_the_seed(self, name: str) -> None:
+        for seed in range(3):
+            assert [each[2] for each in failure_of(README_BUGS[name].wrong.scenario, seed=seed, runs=6).faults] == [
+                "kill"
+            ]
+        tried = explore(README_BUGS[name].corrected.scenario, members=1, runs=6)
+        assert tried["crash_points_tried"] == tried["crash_points"] > 0
+
+    def test_they_lie_on_both_sides_of_a_write_and_before_a_reply_but_not_in_a_driver(self) -> None:
+        counts = []
+
+        def main() -> None:
+            kv.connect(timeout_s=None).put("began", True)
+            ray.get(Teller.remote().add.remote("a", "b"))
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(main, at_most_once=True))
+            sim.faults.heal()
+            sim.sleep(0.1)  # a write that was sent is still on its way
+            counts.append(sim.connect().count() - 1)
+
+        tried = explore(scenario, members=1, runs=10)
+        assert (tried["crash_points"], tried["crash_points_tried"]) == (5, 5)
+        assert sorted(counts[1::2]) == [0, 1, 1, 2, 2]
+
+    @pytest.mark.parametrize("is_async", [False, True])
+    def test_they_take_half_of_the_runs_and_hit_each_line_first(self, is_async: bool) -> None:
+        def work() -> None:
+            store = kv.connect(timeout_s=None)
+            for number in range(10):
+                store.put("a", number)
+            store.counter("n").add()
+            store.put("b", 1)
+
+        async def work_async() -> None:
+            store = kv.connect(timeout_s=None).aio
+            for number in range(10):
+                await store.put("a", number)
+            await store.counter("n").add()
+            await store.put("b", 1)
+
+        def scenario(sim: Sim, count_max: int = 1) -> None:
+            sim.gather(sim.task(work_async if is_async else work))
+            sim.faults.heal()
+            assert sim.connect().get("n") <= count_max
+
+        assert failure_of(scenario, runs=6).runs == 5
+        tried = explore(lambda sim: scenario(sim, 9), members=1, runs=3)
+        assert (tried["crash_points"], tried["crash_points_tried"]) == (24, 1)
+
+    def test_a_long_task_has_the_time_to_start_again(self) -> None:
+        def work() -> None:
+            time.sleep(130)
+            kv.connect(timeout_s=None).put("a", 1)
+
+        assert explore(lambda sim: sim.gather(sim.task(work)), members=1, runs=2)["crash_points_tried"] == 1
+
+
+class TestJobs:
+    def test_the_checks_see_the_second_run_and_the_story_and_the_code_have_it(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(lambda: ray.get(Teller.remote().add.remote("debits", "credits"))))
+            sim.faults.heal()
+            assert sim.connect().get("debits") == sim.connect().get("credits"), "money is lost"
+
+        failure = failure_of(scenario, runs=10)
+        assert re.search(r"task-1 +\*\* ends with ActorDiedError, so the job is submitted again", str(failure))
+        with pytest.raises(AssertionError, match="money is lost"):
+            exec(failure.code, {"scenario": scenario})
+
+    def test_rays_error_is_the_finding_if_no_run_succeeds(self) -> None:
+        def main() -> None:
+            if kv.connect(timeout_s=None).counter("runs").add() == 1:
+                Teller.options(name="teller", lifetime="detached").remote()
+            ray.get(ray.get_actor("teller").add.remote("a"))
+
+        failure = failure_of(lambda sim: sim.gather(sim.task(main)), runs=2)
+        assert "an injected kill has used up the retries" in str(failure)
+        assert str(failure).count("so the job is submitted again") == 2
+
+    def test_each_run_has_all_retries(self, sim: Sim) -> None:
+        starts = []
+        work = ray.remote(max_retries=1)(lambda: starts.append(1) or sim.faults.kill("task-1"))
+        with pytest.raises(WorkerCrashedError):
+            sim.gather(sim.task(work))
+        assert len(starts) == 3 * 2
+
+    def test_the_programs_own_kill_is_raised_at_once(self, sim: Sim) -> None:
+        def main() -> None:
+            kv.connect().counter("runs").add()
+            ray.kill(teller := Teller.remote())
+            ray.get(teller.add.remote("a"))
+
+        with pytest.raises(ActorDiedError):
+            sim.gather(sim.task(main))
+        assert sim.connect().get("runs") == 1
+
+    @pytest.mark.parametrize("how", ["at most once", "cancelled"])
+    def test_a_job_that_must_not_run_again_does_not(self, sim: Sim, how: str) -> None:
+        starts = []
+
+        def work() -> int:
+            starts.append(1)
+            sim.faults.kill("task-1")
+            return 1
+
+        if how == "cancelled":
+            job = sim.task(ray.remote(max_retries=0)(work))
+            sim.sleep(1)
+            job.cancel()
+        else:
+            assert sim.gather(sim.task(work, at_most_once=True)) == [None]
+        sim.sleep(5)
+        assert starts == [1]
+
+    def test_no_list_has_enough_kills_to_end_every_run(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(ray.remote(max_retries=0)(lambda: (kv.connect().put("a", 1), time.sleep(5)))))
+
+        first, outline = first_run(Trial(scenario=scenario, seed=0, options={"members": 1}), AppliedCommands())
+        runs = itertools.islice(schedule.trials(first.trial, outline), 400)
+        assert max(sum(fault[2:4] == ("kill", "task-1") for fault in run.faults) for run in runs) == 2
+
+    def test_a_remote_function_as_the_driver_is_killed(self) -> None:
+        def main() -> None:
+            ray.get(Teller.remote().add.remote("a"))
+            kv.connect(timeout_s=None).counter("runs").add()
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(ray.remote(main)))
+            sim.faults.heal()
+            assert sim.connect().get("runs") == 1
+
+        assert [each[2:] for each in failure_of(scenario, runs=10).faults] == [("kill", "task-1")]
