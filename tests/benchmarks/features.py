@@ -9,6 +9,8 @@ start of Python is in no figure.
 from __future__ import annotations
 
 import asyncio
+import atexit
+import itertools
 import json
 import shlex
 import tempfile
@@ -17,22 +19,30 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from inspect import isawaitable
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple, TypeAlias
 from unittest import mock
 
+import click
 from click.testing import CliRunner
 
 import raft_actors
 from raft_actors import kv
 from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.archive.bucket import complete
+from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
 from raft_actors.kv.cli.options import Common
+from raft_actors.kv.config import encode_settings
+from raft_actors.protocol.codec import pack_fields
 from tests.benchmarks.figures import median_ratio, short
+from tests.support.archive import rig
+from tests.support.kv.backups import HOST_PART, saved, settings_of
+from tests.support.kv.store import Store
 
 LOSS: Final = 0.05
 """Of requests, and also of replies."""
@@ -187,6 +197,36 @@ def command(line: str, stdin: str = "") -> Step:
     return steps(lambda c: _invoke(raft_kv, f"--timeout 600 {line}", c.texts.get(stdin)))
 
 
+def print_changes(c: Caller) -> None:
+    """Runs `raft-kv watch`, and presses Ctrl-C when it has printed all keys."""
+    echo, numbers = click.echo, itertools.count(1)
+
+    def counted(*arguments: Any, **options: Any) -> None:
+        echo(*arguments, **options)
+        if next(numbers) == c.size.records:
+            raise KeyboardInterrupt
+
+    with mock.patch.object(click, "echo", counted):
+        _invoke(raft_kv, "--timeout 600 watch k/ --format json")
+
+
+@cache
+def _backup_folder(record_count: int) -> tempfile.TemporaryDirectory[str]:
+    """Holds a backup, "file". The dump of a running store first saves one, which needs Ray."""
+    store, folder = Store(kv.Limits()), tempfile.TemporaryDirectory()
+    atexit.register(folder.cleanup)
+    store.put_many({f"k/{number}": record(number) for number in range(record_count)})
+    state = b"".join([*pack_fields(HOST_PART), *store.snapshot()])
+    saved(Path(folder.name), settings_of(encode_settings(kv.Limits())), state)
+    return folder
+
+
+BACKUP: Final = steps(lambda c: _backup_folder(c.size.records))
+DUMP: Final = steps(
+    lambda c: _invoke(raft_kv, f"dump --backup {shlex.quote(_backup_folder(c.size.records).name)}/file")
+)
+
+
 @dataclass(frozen=True)
 class Feature:
     run: Step
@@ -250,10 +290,18 @@ FEATURES: Final = {
     "load JSON lines": Feature(command(JSONL, "lines"), (PARSE,), CLI),
     "load a JSON array": Feature(command("load - --input-format json", "array"), (PARSE,), CLI),
     "load a queue": Feature(steps(command(JSONL, "queue"), CLEAR), (PARSE, SET), CLI),
+    "dump --backup": Feature(DUMP, (PRINT,), CLI, BACKUP),
+    "watch --format json": Feature(steps(print_changes), (PRINT,), CLI, FILL),
+    "delete-prefix": Feature(steps(FILL, command("delete-prefix k/")), (PUT, SET), CLI),
+    "queue --delete": Feature(steps(ENQUEUE, command("queue jobs --delete")), (PUT, SET), CLI),
+    "list the names": Feature(command("names"), (ASK,), CLI, ENQUEUE, SMALL),
+    "set the quota": Feature(command("quota 2GiB"), (SET,), CLI, sizes=SMALL),
 }
 ANALYSES: Final = ("summary", "check", "explain", "trace", "report", "compare")
 FAILOVER: Final = "failover"
-NAMES: Final = (*FEATURES, *ANALYSES, FAILOVER)
+ARCHIVE_COMMANDS: Final = ("archive list", "archive verify")
+OWN_MACHINE: Final = "own state machine"
+NAMES: Final = (*FEATURES, *ANALYSES, *ARCHIVE_COMMANDS, OWN_MACHINE, FAILOVER)
 
 
 # -- measuring --------------------------------------------------------------------------------------------------------
@@ -374,6 +422,80 @@ def _parse(lines: Sequence[str]) -> None:
         json.loads(line)
 
 
+def _archive_rows(names: Sequence[str]) -> Iterator[Row]:
+    """The archive has a segment for each record. The floor reads each of its files."""
+    for size in SIZES if names else ():
+        archive = rig.Path()
+        leader = archive.running()
+        leader.snapshot()
+        for _ in range(SIZES[size].records):
+            assert leader.flush(2)
+        with tempfile.TemporaryDirectory() as folder:
+            bucket = open_bucket(f"{folder}/default", None)
+            for name, data in archive.bucket.objects.items():
+                complete(bucket.put(name, data))
+            for name in names:
+                ours = partial(_invoke, raft_kv, f"{name} {shlex.quote(folder)}")
+                yield Row(
+                    name, "raft-kv", size, *_in_turns(partial(_cpu_s, ours), partial(_cpu_s, partial(_read, folder)))
+                )
+
+
+def _read(folder: str) -> None:
+    for path in filter(Path.is_file, Path(folder).rglob("*")):
+        path.read_bytes()
+
+
+class Register:
+    """A user's state machine that does the work of a put and a get."""
+
+    value = b""
+
+    def apply(self, index: int, command: bytes) -> bytes:
+        self.value = command
+        return b""
+
+    def query(self, request: bytes) -> bytes:
+        return self.value
+
+    def snapshot(self) -> Iterator[bytes]:
+        yield self.value
+
+    def restore(self, chunks: Iterator[memoryview]) -> None:
+        self.value = b"".join(chunks)
+
+
+def _write_and_read(size: Size, is_floor: bool, seed: int = 0, loss: float = 0) -> tuple[float, float]:
+    """Returns the CPU time and the virtual time of a write and a read, in a simulated `Register` or store."""
+    data = json.dumps([record(number) for number in range(size.records)]).encode()
+    rounds = size.lossy_rounds if loss else size.rounds
+    with raft_actors.simulate(seed=seed, state_machine=None if is_floor else Register) as sim:
+        client: Any = sim.connect(timeout_s=None)
+        write, read = (
+            (partial(client.put, "k"), partial(client.get, "k"))
+            if is_floor
+            else (client.submit, partial(client.query, b""))
+        )
+        if loss:
+            sim.faults.drop(request=loss, reply=loss)
+        for _ in range(WARM_UP_PUTS):
+            write(b"")
+        began_cpu_s, began_s = time.process_time(), sim.now_s
+        for _ in range(rounds):
+            write(data)
+            assert read() == data
+        return (time.process_time() - began_cpu_s) / rounds, (sim.now_s - began_s) / rounds
+
+
+def _own_machine_row(size: str, seeds: int) -> Row:
+    times = partial(_write_and_read, SIZES[size])
+    ratios = tuple(
+        sum(times(False, *each)[1] for each in networks) / sum(times(True, *each)[1] for each in networks)
+        for networks in ([(0, 0.0)], [(seed, LOSS) for seed in range(seeds)])
+    )
+    return Row(OWN_MACHINE, "simulate", size, *_in_turns(lambda: times(False)[0], lambda: times(True)[0]), ratios)
+
+
 def _fail_over(client_count: int) -> None:
     async def write(store: Any, key: str) -> None:
         for number in range(3):
@@ -396,6 +518,8 @@ def _failover_row() -> Row:
 
 def run_features(names: Sequence[str], seeds: int, say: Callable[[str], object]) -> list[Row]:
     rows = [_failover_row()] if FAILOVER in names else []
+    rows += [_own_machine_row(size, seeds) for size in SIZES if OWN_MACHINE in names]
+    rows += _archive_rows([name for name in names if name in ARCHIVE_COMMANDS])
     floors: dict[object, float] = {}
     with mock.patch.object(Common, "connected", nullcontext):  # `raft-kv` needs no Ray for these stores
         for name in filter(FEATURES.__contains__, names):

@@ -27,6 +27,12 @@ def test_a_put_waits_as_long_as_its_floor_in_virtual_time(monkeypatch: pytest.Mo
     assert row.wait_ratios == (1, 1)
 
 
+def test_the_rows_with_floors_of_their_own_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(features, "SIZES", {"small": TINY})
+    names = [features.OWN_MACHINE, *features.ARCHIVE_COMMANDS]
+    assert [row.feature for row in features.run_features(names, 1, print) if row.cpu_ratio > 0] == names
+
+
 def test_the_largest_ratio_of_any_column_comes_first() -> None:
     rows = [Row("a", "sync", "small", 1, 2, (1, 1)), Row("b", "sync", "small", 1, 1, (1, 9)), Row("c", "", "", 1, 3)]
     shown = [(row["feature"], row["at 5 % loss"]) for row in features.gap_rows(rows)]
