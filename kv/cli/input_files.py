@@ -3,10 +3,8 @@
 The formats are CSV, JSON lines, the JSON array of `raft-kv scan`, and the *dump*: a whole store as JSON lines. load.py
 iterates over an `InputFile` and writes its items to the store.
 
-The format and the caller's options determine how a file is read. Where a CSV file can be read in two ways, the caller
-has to choose: `price;1,5` needs a delimiter, a first line `id,name` may be a header or data, and the blank in `a, 1`
-may be data or padding. Input that is loaded literally but may be a mistake, such as a repeated header, is reported in
-`InputFile.warnings`.
+Nothing is guessed. Where a file can be read in two ways, the caller has to choose: a first line `id,name` may be a
+header or data, and the blank in `a, 1` may be data or padding.
 
 A dump's first line identifies it, and its last line shows that it is complete. docs/internals/formats.md describes the
 format. It depends on no other format, so a dump can carry data to a version in which the other formats have changed.
@@ -18,14 +16,16 @@ caller's consent (`FileLayout.allow_pickle`).
 from __future__ import annotations
 
 import csv
+import io
 import json
 import re
-import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from pathlib import PurePath
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
 
 from raft_actors._version import __version__
 from raft_actors.errors import RaftActorsError
@@ -37,53 +37,49 @@ from raft_actors.kv.protocol.names import NameKind, check_settings
 from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
-from raft_actors.network.names import shell_command
+from raft_actors.network.names import shell_command, shell_words
 from raft_actors.recording.schema import DURABLE_KEYS
 
 if TYPE_CHECKING:
     from raft_actors.kv.admin.backup import SavedStore
 
 INPUT_FORMATS: Final = ("csv", "json", "jsonl")
-SUFFIXES: Final = {".csv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
+SUFFIXES: Final = {".csv": "csv", ".tsv": "csv", ".json": "json", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 UNPICKLED_PREFIXES: Final = (DURABLE_KEYS, "serve/records/", "serve/tasks/")
 """Durable actors and Serve's tasks keep pickles under these prefixes, inside values that look like plain data."""
 
 LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST
 """Fits the longest line of the largest store: JSON needs up to 7 bytes per byte of a value (`false, `)."""
-OTHER_DELIMITERS: Final = (";", "\t", "|")
-"""A CSV file with one of these in its first line is not read with the default delimiter, the comma."""
+DELIMITERS: Final = ",;\t|"
+"""Those that a header is tried with, unless the caller gives one."""
 COLUMNS: Final = ("key", "value")
-USUAL_NAMES: Final = frozenset({"code", "id", "k", "key", "name", "v", "val", "value"})
-"""A first line made of two of these is ambiguous: probably a header, but possibly a key and its value."""
 BLANK: Final = " \t\r\n"
 """White space, spelled out because Python's `strip` and `split` also match no-break spaces and more."""
 BLANKS: Final = ("keep", "strip")
 """What may be done with blanks and tabs around a CSV field that is not quoted."""
-SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
-JSON_TOKEN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{},]|[^\[\]{}," \t\r\n]+')
-"""Matches a string, a bracket, a comma, or a run of other characters without white space."""
+SINGLE_QUOTED: Final = re.compile(r"'.*'")
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
 """The (key, value) pairs of a file. A reader, such as `_read_csv`, returns a description of the format and these."""
 
 
 class BadLine(RaftActorsError, ValueError):
-    """A line that does not match its format. The message names the file and the line."""
+    """A line that does not match its format, or that the store would reject. The message names the file and line."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class InputItem:
     """A key and its value, or a queue item, with its location in the file."""
 
     place: str
-    """File and line."""
+    """File and line, or the element of a JSON array."""
     key: str
     """The key, a `QueueName` for a queue item, or a `SettingsName`."""
     value: object
-    size_bytes: int
-    """Bytes of the file that were read for this item."""
     ttl_s: float | None = None
     """A key's time to live."""
+    size_bytes: int = 0
+    """Of the key and the value, once load.py has encoded them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,14 +87,16 @@ class FileLayout:
     """The caller's description of a file. All but the first two fields are for CSV."""
 
     input_format: str | None
-    """None if unknown; then the file must be a dump or a scan. A dump identifies itself and overrides this field."""
+    """None if unknown; then the file must be a dump or a JSON array. A dump overrides this field."""
     allow_pickle: bool = False
     """Whether a dump may hold pickles, and keys under `UNPICKLED_PREFIXES`. No other format may."""
     delimiter: str | None = None
-    """None: a comma, and a file with one of `OTHER_DELIMITERS` in its first line is rejected."""
+    """None: the one of `DELIMITERS` under which the header has the columns. Without a header, a comma."""
     columns: tuple[str, str] | None = None
-    """Names of the columns of keys and values in the first line. None: `key` and `value`, if they are there."""
+    """The header's names for the columns of keys and values. None: `COLUMNS`, in upper or lower case."""
     first_is_data: bool = False
+    skipped_count: int = 0
+    """Lines to ignore at the top."""
     blanks: str | None = None
     """One of `BLANKS`. None: a key or value with such blanks is rejected."""
     values_are_json: bool = False
@@ -114,81 +112,50 @@ class FormatUnknown(RaftActorsError, ValueError):
 
 
 class InputFile:
-    """The keys and values of one file, read lazily."""
+    """The keys and values of one file. Each iteration reads the file again. Only a JSON array is held in memory."""
 
     def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
-        """Inspects the first line. Raises `FormatUnknown`, and `BadLine` if that line is ambiguous."""
-        self._lines = _Lines(source)
-        self._file_name = file_name
-        self.first_line = self._lines.peek_bytes()
-        """Except for CSV, this is all that the constructor reads of the source."""
-        input_format = "dump" if self._lines.peek().startswith(f'{{"{MARK}"') else layout.input_format
-        if input_format is None and self._lines.peek().strip(BLANK) in ("[", "[]"):  # how a scan begins
-            input_format = "json"
-        if input_format is None:
+        """`source` must be seekable. Raises `FormatUnknown`, and `BadLine` if the header is wrong."""
+        self._lines = _Lines(source, file_name)
+        self._layout = layout
+        with self._lines.naming_errors():
+            start = self._lines.start()
+            if start.startswith(f'{{"{MARK}"'):
+                self._read: Callable[[_Lines, FileLayout], tuple[str, Pairs]] = _read_dump
+            elif layout.input_format == "csv":
+                self._read = _read_csv
+            elif start.startswith("["):
+                self._read = _read_json_array
+            else:
+                self._read = _read_jsonl
+            understood, _ = self._read(self._lines, layout)
+        if layout.input_format is None and self._read is _read_jsonl:
             raise FormatUnknown(
-                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv, json or jsonl. For "
-                "CSV whose fields are separated by one space, give --input-format csv --delimiter ' '."
+                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv, json or jsonl."
             )
-        self.is_dump = input_format == "dump"
-        self.is_trusted = self.is_dump and layout.allow_pickle
-        """Whether the file may hold pickles and durable states."""
-        self._is_csv = input_format == "csv"
-        self._values_are_json = layout.values_are_json and self._is_csv
-        with self._errors_at_line(1):
-            understood, self._pairs = _READERS[input_format](self._lines, layout)
         self.understood = understood
-        """A short description of how the first line was interpreted."""
-        self.count = 0
-        """Key-value pairs read so far, including repeated keys."""
-        self.keys: set[str] = set()
-        """The distinct keys read so far. They take no more memory than the store needs for them anyway."""
-        self.queued_count = 0
-        """Queue items read so far."""
+        """A short description of how the file is interpreted."""
+        self.is_array = self._read is _read_json_array
+        self.is_trusted = self._read is _read_dump and layout.allow_pickle
+        """Whether the file may hold pickles and durable states."""
 
     @property
     def warnings(self) -> list[str]:
         """Returns one warning for each kind of input, read so far, that is loaded literally but may be a mistake."""
         return [
-            f"{self._file_name}:{first}{f' and {count - 1:,} more' if count > 1 else ''}: {warning}"
+            f"{first}{f' and {count - 1:,} more' if count > 1 else ''}: {warning}"
             for warning, (first, count) in self._lines.warnings.items()
         ]
 
     def __iter__(self) -> Iterator[InputItem]:
-        """Yields the items; the file can be iterated only once. Raises `BadLine` at the first bad line."""
-        lines, before_bytes = self._lines, 0
-        while True:
-            # A quoted field may span lines, so an error names the record's first line.
-            with self._errors_at_line(lines.number + 1 if self._is_csv else None):
-                found = next(self._pairs, None)
-                if found is None:
-                    return
-                key, value = found
+        """Raises `BadLine` at the first bad line."""
+        self._lines.rewind()
+        with self._lines.naming_errors():
+            for key, value in self._read(self._lines, self._layout)[1]:
                 if not self.is_trusted:
                     _reject_unpickled_key(key)
-                if self._values_are_json:
-                    value = read_json(str(value))
-            key, ttl_s = (str(key), key.ttl_s) if isinstance(key, ExpiringKey) else (key, None)
-            if isinstance(key, QueueName):
-                self.queued_count += 1
-            elif not isinstance(key, SettingsName):
-                self.count += 1
-                self.keys.add(key)
-            size_bytes, before_bytes = lines.read_bytes - before_bytes, lines.read_bytes
-            yield InputItem(
-                place=f"{self._file_name}:{lines.number}", key=key, value=value, size_bytes=size_bytes, ttl_s=ttl_s
-            )
-
-    @contextmanager
-    def _errors_at_line(self, line: int | None) -> Iterator[None]:
-        """Turns a parsing error in the block into a `BadLine` at `line`, or with None at the line read last."""
-        try:
-            yield
-        except (ValueError, csv.Error, RecursionError) as failure:
-            number = line or self._lines.number
-            raise BadLine(
-                f"{self._file_name}:{number}: {_why(failure)}", file=self._file_name, line=number
-            ) from failure
+                name, ttl_s = (str(key), key.ttl_s) if isinstance(key, ExpiringKey) else (key, None)
+                yield InputItem(place=self._lines.place, key=name, value=value, ttl_s=ttl_s)
 
 
 def _reject_unpickled_key(key: str) -> None:
@@ -197,73 +164,62 @@ def _reject_unpickled_key(key: str) -> None:
         raise CodeRejected(f"a value under {prefix}")
 
 
-def _why(failure: Exception) -> str:
-    match failure:
-        case UnicodeDecodeError():
-            return "the line is not UTF-8: save the file as UTF-8, or convert it with iconv"
-        case json.JSONDecodeError():
-            return f"not JSON: {failure.msg} at column {failure.colno}"
-        case RecursionError():
-            return "the JSON value is nested too deeply: flatten it, or store it as a string"
-        case csv.Error() if "new-line character" in str(failure):
-            return "the line has a carriage return outside of quotes: save the file with \\n or \\r\\n line endings"
-        case _:
-            return str(failure)
-
-
 class _Lines:
-    """The text lines of a binary file, numbered from 1. Raises ValueError for a line that is too long or not valid
-    UTF-8."""
+    """The text lines of a seekable binary file, and the place in it that messages name."""
 
-    def __init__(self, source: BinaryIO) -> None:
-        self._source = source
-        self._peeked = b""
-        """The line that `peek` has read and that is not consumed yet; empty if there is none."""
+    def __init__(self, source: BinaryIO, file_name: str) -> None:
+        encoding = json.detect_encoding(source.read(4))  # UTF-8, UTF-16 or UTF-32, with or without a byte order mark
+        self.text = io.TextIOWrapper(source, encoding, newline="")
+        self.file_name = file_name
+        self.rewind()
+
+    def rewind(self) -> None:
+        self.text.seek(0)
         self.number = 0
-        self.read_bytes = 0
-        self.warnings: dict[str, tuple[int, int]] = {}
-        """Maps each warning to the number of the first line that caused it, and to how many lines did."""
+        """Of the line that was read last."""
+        self.place = self.file_name
+        self.warnings: dict[str, tuple[str, int]] = {}
+        """Maps each warning to the first place that caused it, and to how many did."""
+
+    def start(self) -> str:
+        """Returns the first characters after any white space, and rewinds."""
+        pieces = (piece.lstrip(BLANK) for piece in iter(partial(self.text.readline, 1000), ""))
+        start = next(filter(None, pieces), "")
+        self.rewind()
+        return start
 
     def warn(self, warning: str) -> None:
-        """Counts a warning about the current line."""
-        first, count = self.warnings.get(warning, (self.number, 0))
+        first, count = self.warnings.get(warning, (self.place, 0))
         self.warnings[warning] = first, count + 1
 
     def __iter__(self) -> Iterator[str]:
-        return self
+        for line in iter(partial(self.text.readline, LINE_BYTES_MAX + 1), ""):
+            self.number += 1
+            self.place = f"{self.file_name}:{self.number}"
+            if len(line) > LINE_BYTES_MAX:
+                raise ValueError(f"the line has more than {LINE_BYTES_MAX} bytes, too many for any store: split it")
+            yield line
 
-    def __next__(self) -> str:
-        data, self._peeked = self._peeked or self._read(), b""
-        if not data:
-            raise StopIteration
-        self.number += 1
-        self.read_bytes += len(data)
-        if len(data) > LINE_BYTES_MAX:
-            raise ValueError(
-                f"the line has more than {LINE_BYTES_MAX} bytes, which is too large for any store: split the value"
-            )
-        text = data.decode("utf-8-sig" if self.number == 1 else "utf-8")
-        if "\0" in text:
-            raise ValueError(
-                "the line contains a NUL character, so the file is probably UTF-16: save the file as UTF-8"
-            )
-        if text.startswith("\ufeff"):
-            self.warn(
-                "a byte order mark in the middle of the file is loaded as data; it may come from concatenating two "
-                "files"
-            )
-        return text
-
-    def peek(self) -> str:
-        """Returns the next line without consuming it, or "" at the end. A bad line raises only when it is consumed."""
-        return self.peek_bytes().decode("utf-8-sig", errors="replace")
-
-    def peek_bytes(self) -> bytes:
-        self._peeked = self._peeked or self._read()
-        return self._peeked
-
-    def _read(self) -> bytes:
-        return self._source.readline(LINE_BYTES_MAX + 1)
+    @contextmanager
+    def naming_errors(self) -> Iterator[None]:
+        """Turns a parsing error in the block into a `BadLine` that names its place."""
+        try:
+            yield
+        except UnicodeDecodeError as failure:  # a whole block is decoded ahead of the lines
+            number = self.number + len((failure.object[: failure.start] + b"?").splitlines())
+            why = f"the text is not {failure.encoding.upper()}: save the file as UTF-8, or convert it with iconv"
+            raise BadLine(f"{self.file_name}:{number}: {why}") from failure
+        except json.JSONDecodeError as failure:
+            line = failure.doc[failure.pos - failure.colno + 1 : failure.pos + 40].partition("\n")[0]
+            raise BadLine(
+                f"{self.place}: not JSON: {failure.msg} at column {failure.colno} of {line[-80:]!r}. The file must "
+                "be one array, or have one whole object on each line, with no comment and no comma after a last element"
+            ) from failure
+        except RecursionError as failure:
+            why = "the JSON value is nested too deeply: flatten it, or store it as a string"
+            raise BadLine(f"{self.place}: {why}") from failure
+        except (ValueError, csv.Error) as failure:
+            raise BadLine(f"{self.place}: {failure}") from failure
 
 
 # -- CSV -------------------------------------------------------------------------------------------------------------
@@ -271,127 +227,124 @@ class _Lines:
 
 def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the default, 128 KiB, is less than a store's largest value
-    while (first := lines.peek()) and not first.strip("\r\n"):  # skip empty lines before the first record
-        next(lines)
-    delimiter = layout.delimiter or _default_delimiter(first)
-    names = _header(first, delimiter, layout.columns) if first and not layout.first_is_data else None
-    records = _records(lines, delimiter, layout.blanks)
+    padding = f'{BLANK}"{layout.delimiter or DELIMITERS}'  # a spreadsheet writes an empty row as its delimiters
+    first = next((line for line in islice(lines, layout.skipped_count, None) if line.strip(padding)), "")
+    if layout.first_is_data or not first:
+        delimiter = layout.delimiter or _comma_unless_in_doubt(first)
+        description = f"CSV, separated by {_shown(delimiter)}; the first line is data"
+        lines.rewind()
+        return description, _csv_pairs(lines, layout, delimiter, None, layout.skipped_count)
+    delimiter, names = _header(first, lines, layout)
     description = f"CSV, separated by {_shown(delimiter)}"
-    if names is None:
-        return f"{description}; the first line is data", _csv_pairs(lines, records, None, (0, 1), layout.blanks)
-    key, value = layout.columns or COLUMNS
-    if others := [name for name in names if name not in (key, value)]:
+    if others := [name for name in names if name not in ("", *(layout.columns or COLUMNS))]:
         description += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
-    header = next(records)
-    if len(header) != len(names):  # `_header` skips blanks before a quote, and the reader of the records does not
-        raise ValueError("a quoted column name has a space before it: pass --blanks strip")
-    pairs = _csv_pairs(lines, records, header, (names.index(key), names.index(value)), layout.blanks)
-    return f"{description}; the first line names the columns", pairs
+    return f"{description}; the first line names the columns", _csv_pairs(lines, layout, delimiter, names, 0)
 
 
-class _Field(NamedTuple):
-    """One field of a CSV record."""
-
-    text: str
-    is_quoted: bool
-
-
-def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list[_Field]]:
-    """Yields the records that are not empty, and tells for each field whether it was quoted.
-
-    Python's reader does not report quotes. So this function keeps the record's raw text, and steps through it field by
-    field.
-    """
-    consumed: list[str] = []  # the raw lines of the current record
-
-    def remembered() -> Iterator[str]:
-        for line in lines:
-            consumed.append(line)
-            yield line
-
-    for texts in csv.reader(remembered(), delimiter=delimiter, strict=True, skipinitialspace=blanks == "strip"):
-        raw, offset, fields = "".join(consumed), 0, []
-        consumed.clear()
-        for text in texts:
-            while blanks == "strip" and raw.startswith(" ", offset):
-                offset += 1
-            is_quoted = raw.startswith('"', offset)
-            # In the raw text, a quoted field has two enclosing quotes, and each quote inside it is doubled.
-            offset += len(text) + (text.count('"') + 2 if is_quoted else 0) + len(delimiter)
-            fields.append(_Field(text, is_quoted))
-        if fields:
-            yield fields
-
-
-def _default_delimiter(first_line: str) -> str:
-    """Returns the comma. Raises ValueError for a line such as `price;1,5`, which a comma may split wrongly."""
-    if others := [_shown(other) for other in OTHER_DELIMITERS if other in first_line]:
-        choices = ", or ".join(f"--delimiter {shown}" for shown in (*others, _shown(",")))
-        raise ValueError(f"cannot tell which character separates the fields: pass {choices}")
+def _comma_unless_in_doubt(first_line: str) -> str:
+    """Raises ValueError for a line such as `price;1,5`, which a comma may split wrongly."""
+    if others := [other for other in DELIMITERS[1:] if other in first_line]:
+        raise _delimiter_unclear([*others, ","])
     return ","
 
 
-def _header(first_line: str, delimiter: str, columns: tuple[str, str] | None) -> list[str] | None:
-    """Returns the names of the columns, or None if the first line is data.
-
-    Raises ValueError if the line lacks the requested columns, or looks like a header with other names.
-    """
-    try:
-        names = next(csv.reader([first_line], delimiter=delimiter, skipinitialspace=True))
-    except csv.Error:  # reading the line as data gives the more exact error
-        names = []
-    as_written = names
-    if columns is None:
-        names = [name.strip(BLANK).lower() for name in names]
-    if all(names.count(name) == 1 for name in columns or COLUMNS):
-        return names
-    if columns:
-        raise ValueError(
-            "the header (the first line) must contain each name given in --columns exactly once: check the names and "
-            "--delimiter"
-        )
-    if len(names) == 2 and USUAL_NAMES.issuperset(names):
-        raise ValueError(
-            f"cannot tell whether the first line is a header or data: pass --columns {shlex.join(as_written)}, or "
-            "--no-header"
-        )
-    return None
+def _delimiter_unclear(delimiters: list[str]) -> ValueError:
+    choices = ", or ".join(f"--delimiter {_shown(each)}" for each in delimiters)
+    return ValueError(f"cannot tell which character separates the fields: pass {choices}")
 
 
 def _shown(delimiter: str) -> str:
     return "tab" if delimiter == "\t" else f"'{delimiter}'"
 
 
+def _names(fields: list[str], layout: FileLayout) -> list[str]:
+    """Returns a header's fields in the form in which they are compared with the wanted columns."""
+    return [name.strip(BLANK) if layout.columns else name.strip(BLANK).lower() for name in fields]
+
+
+def _split(line: str, delimiter: str) -> list[str]:
+    return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
+
+
+def _header_delimiters(line: str, layout: FileLayout) -> list[str]:
+    """Returns the delimiters under which the line has each wanted column once."""
+    names = {each: _names(_split(line, each), layout) for each in layout.delimiter or DELIMITERS}
+    return [each for each in names if all(names[each].count(name) == 1 for name in layout.columns or COLUMNS)]
+
+
+def _header(line: str, lines: _Lines, layout: FileLayout) -> tuple[str, list[str]]:
+    """Returns the delimiter and the names of the header, which was read last. Raises ValueError if it is none."""
+    found = _header_delimiters(line, layout)
+    if len(found) == 1:
+        return found[0], _names(_split(line, found[0]), layout)
+    if found:
+        raise _delimiter_unclear(found)
+    key, value = layout.columns or COLUMNS
+    problem = f"expected a header with the columns {key!r} and {value!r}, and found {line.strip(BLANK)[:80]!r}"
+    for count, later in enumerate(islice(iter(partial(lines.text.readline, 1000), ""), 100), lines.number):
+        if _header_delimiters(later, layout):  # only advice: skipping the lines unasked could drop data
+            raise ValueError(f"{problem}. Line {count + 1} has these columns: pass --skip-lines {count}")
+    names = [
+        name.strip(BLANK) for name in max((_split(line, each) for each in layout.delimiter or DELIMITERS), key=len)
+    ]
+    raise ValueError(
+        f"{problem}. If that is the header, name its columns of keys and of values: pass --columns "
+        f"{shell_words(*names) if len(names) == 2 and all(names) else 'KEY VALUE'}. If it is data, pass --no-header. "
+        "If it is a title, pass --skip-lines COUNT. If no comma, semicolon, tab or vertical bar separates the fields, "
+        "pass --delimiter CHARACTER"
+    )
+
+
+def _records(lines: _Lines, layout: FileLayout, delimiter: str, skipped_count: int) -> Iterator[tuple[list[str], str]]:
+    """Yields the fields and the raw text of each record that is not empty."""
+    consumed: list[str] = []  # the raw lines of the current record
+
+    def remembered() -> Iterator[str]:
+        for line in islice(lines, skipped_count, None):
+            consumed.append(line)
+            lines.place = f"{lines.file_name}:{lines.number + 1 - len(consumed)}"  # a quoted field may span lines
+            yield line
+
+    for fields in csv.reader(remembered(), delimiter=delimiter, strict=True, skipinitialspace=layout.blanks == "strip"):
+        raw = "".join(consumed)
+        consumed.clear()
+        if any(fields) and raw.strip(BLANK + delimiter):
+            yield fields, raw
+
+
 def _csv_pairs(
-    lines: _Lines,
-    records: Iterable[list[_Field]],
-    header: list[_Field] | None,
-    columns: tuple[int, int],
-    blanks: str | None,
+    lines: _Lines, layout: FileLayout, delimiter: str, header: list[str] | None, skipped_count: int
 ) -> Pairs:
-    """Yields each record's key and value; `columns` are their indexes."""
-    count = len(COLUMNS if header is None else header)
-    for fields in records:
-        if len(fields) != count:
+    names = header or list(COLUMNS)
+    key_column, value_column = map(names.index, layout.columns or COLUMNS)
+    for fields, raw in _records(lines, layout, delimiter, skipped_count):
+        if len(fields) != len(names):
             advice = (
-                "put double quotes around a field that contains the delimiter"
-                if len(fields) > count
-                else "complete the line, or pass --delimiter with the character that separates the fields"
+                "put double quotes around a field that contains the delimiter, with no blank before them"
+                if len(fields) > len(names)
+                else "complete or delete the line, or pass --delimiter with the character that separates the fields"
             )
-            raise ValueError(f"expected {count} fields and found {len(fields)}: {advice}")
-        if fields == header:
-            lines.warn("a repeated header is loaded as a key and its value")
-        key, value = (fields[column] for column in columns)
-        if any(not each.is_quoted and SINGLE_QUOTED.fullmatch(each.text) for each in (key, value)):
-            lines.warn("single quotes are loaded as data: CSV uses double quotes")
-        yield _text_of(key, blanks), _text_of(value, blanks)
+            raise ValueError(f"expected {len(names)} fields and found {len(fields)}: {advice}")
+        if raw.startswith("\ufeff") or (header and _names(fields, layout) == header):
+            raise ValueError(
+                "a second header or byte order mark suggests that two files were joined: load one file at a time. To "
+                "load a line like the header as data, pass --no-header and --skip-lines"
+            )
+        key, value = (_text_of(fields[column], raw, lines, layout.blanks) for column in (key_column, value_column))
+        yield key, read_json(value) if layout.values_are_json else value
 
 
-def _text_of(field: _Field, blanks: str | None) -> str:
-    """Returns a key or value. Raises ValueError if it has blanks around it and the caller has not chosen."""
-    stripped = field.text.strip(BLANK)
-    if field.is_quoted or blanks == "keep" or stripped == field.text:
-        return field.text
+def _text_of(field: str, raw: str, lines: _Lines, blanks: str | None) -> str:
+    """Returns a key or value. Raises ValueError if it has blanks around it, outside of quotes, and the caller has not
+    chosen. Python's reader does not report quotes, so they are looked up in `raw`, the text of the field's record."""
+    stripped = field.strip(BLANK)
+    has_single_quotes = SINGLE_QUOTED.fullmatch(stripped)
+    if (stripped == field and not has_single_quotes) or '"' + field.replace('"', '""') + '"' in raw:
+        return field
+    if has_single_quotes:
+        lines.warn("single quotes are loaded as data: CSV uses double quotes")
+    if stripped == field or blanks == "keep":
+        return field
     if blanks is None:
         raise ValueError(
             "a key or value has blanks around it: pass --blanks strip, or --blanks keep to load them, and any quotes "
@@ -402,60 +355,35 @@ def _text_of(field: _Field, blanks: str | None) -> str:
     return stripped
 
 
-# -- JSON lines and dumps --------------------------------------------------------------------------------------------
+# -- JSON and dumps --------------------------------------------------------------------------------------------------
+
+
+def _json_lines(lines: _Lines, *, pickles: bool = False) -> Iterator[object]:
+    return (read_json(line.rstrip(BLANK), pickles=pickles) for line in lines if line.strip(BLANK))
 
 
 def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
-    return "JSON lines", (_json_pair(read_json(line), lines) for line in lines if line.strip(BLANK))
+    return "JSON lines", (_json_pair(found, lines) for found in _json_lines(lines))
 
 
 def _read_json_array(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
-    return "a JSON array", (_json_pair(_array_element(text), lines) for text in _element_texts(lines))
+    def pairs() -> Pairs:
+        try:
+            elements = read_json(lines.text.read())
+        except json.JSONDecodeError as failure:
+            lines.place = f"{lines.file_name}:{failure.lineno}"
+            raise
+        for number, element in enumerate(elements, 1):
+            lines.place = f"{lines.file_name}, element {number}"
+            yield _json_pair(element, lines)
 
-
-def _array_element(text: str) -> object:
-    try:
-        return read_json(text)
-    except json.JSONDecodeError as failure:  # its column is not that of the file
-        raise ValueError(f"the element that ends here is not JSON ({failure.msg}): correct it") from None
-
-
-def _element_texts(lines: _Lines) -> Iterator[str]:
-    """Yields the text of each element of a JSON array. Python's parser would need the whole file in memory."""
-    tokens = (found[0] for line in lines for found in JSON_TOKEN.finditer(line))
-    if next(tokens, None) != "[":
-        raise ValueError("expected a JSON array: for a file with one object on each line, pass --input-format jsonl")
-    text, ending = _next_element(tokens)
-    if text or ending == ",":  # otherwise the array is empty
-        yield text
-    while ending == ",":
-        text, ending = _next_element(tokens)
-        yield text
-    if next(tokens, None) is not None:
-        raise ValueError("there is more data after the end of the array: load one file at a time")
-
-
-def _next_element(tokens: Iterator[str]) -> tuple[str, str]:
-    """Returns the text of an array's next element, and the comma or the bracket that follows the element."""
-    element: list[str] = []
-    depth = 0
-    length = 0
-    for token in tokens:
-        if depth == 0 and token in (",", "]"):
-            return " ".join(element), token
-        if token in ("[", "{"):
-            depth += 1
-        elif token in ("]", "}"):
-            depth -= 1
-        element.append(token)
-        length += len(token)
-        if length > LINE_BYTES_MAX:
-            raise ValueError("the element is too large for any store: check its brackets, or split the value")
-    raise ValueError("the JSON array does not end: check its brackets and quotes, or copy the file again")
+    return "a JSON array", pairs()
 
 
 def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
     if type(found) is dict and "value" in found:
+        if len(found) == 2 and type(key := found.get("key")) is str:  # the usual case, faster than `match`
+            return key, found["value"]
         if "version" in found:
             lines.warn("the version is not loaded: the store assigns a new one")
         fields = {name: field for name, field in found.items() if name not in ("version", "value")}
@@ -469,7 +397,7 @@ def _json_pair(found: object, lines: _Lines) -> tuple[str, object]:
                 return QueueName(name, _checked_details(ItemDetails(**rest))), found["value"]
             case {"settings": str(name), "kind": str(kind), **rest} if not rest:
                 return _checked_settings(name, kind, found["value"]), found["value"]
-    raise ValueError('expected {"key": "...", "value": ...} and nothing else')
+    raise ValueError(f'expected {{"key": "...", "value": ...}} and nothing else, and found {found!r:.80}')
 
 
 def _checked_details(details: ItemDetails) -> ItemDetails:
@@ -493,7 +421,8 @@ def _checked_settings(name: str, kind: str, settings: object) -> SettingsName:
 
 
 def _read_dump(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
-    header = read_json(next(lines))
+    documents: Iterator[Any] = _json_lines(lines, pickles=layout.allow_pickle)
+    header = next(documents)
     if header[MARK] == 1:
         raise ValueError(
             "the dump has format 1, from before raft-actors 1.0.0, which this version cannot read: load it into a "
@@ -504,26 +433,17 @@ def _read_dump(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
             f"the dump has format {header[MARK]!r}, but this version reads only formats up to {VERSION}: upgrade "
             "raft-actors"
         )
-    return f"a dump of store {header.get('store')!r}", _dump_pairs(lines, pickles=layout.allow_pickle)
+    return f"a dump of store {header.get('store')!r}", _dump_pairs(lines, documents)
 
 
-def _dump_pairs(lines: _Lines, *, pickles: bool) -> Pairs:
-    for line in lines:
-        found = read_json(line, pickles=pickles)
+def _dump_pairs(lines: _Lines, documents: Iterator[object]) -> Pairs:
+    for found in documents:
         if found == END:
             if any(rest.strip(BLANK) for rest in lines):
                 raise ValueError("there is more data after the end of the dump: load one file at a time")
             return
         yield _json_pair(found, lines)
     raise ValueError("the dump is truncated (its last line is missing): copy the file again, or create a new dump")
-
-
-_READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
-    "csv": _read_csv,
-    "dump": _read_dump,
-    "json": _read_json_array,
-    "jsonl": _read_jsonl,
-}
 
 
 # -- dumps ------------------------------------------------------------------------------------------------------------

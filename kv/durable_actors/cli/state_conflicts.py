@@ -9,12 +9,11 @@ adds the missing keys. A load that has failed halfway meets this condition, and 
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 from collections.abc import Iterable
 
 from raft_actors.kv import Client
-from raft_actors.kv.cli.input_files import BadLine, InputItem
+from raft_actors.kv.cli.input_files import InputItem
 from raft_actors.kv.cli.render import json_text, to_json_types
 from raft_actors.kv.durable_actors.collection_keys import PLANS
 from raft_actors.kv.durable_actors.layout import DURABLE, KEYS_AT_ONCE, ActorKeys, state_of_key
@@ -32,12 +31,11 @@ def _require_no_other_state(store: Client, items: Iterable[InputItem], timeout_s
     """Raises `Conflict` unless the condition above holds. `store` must not unpickle. `timeout_s`: for each page."""
     states: set[str] = set()
     digests: dict[str, bytes] = {}
-    with contextlib.suppress(BadLine):  # the load itself stops at that line, and reports it
-        for item in items:
-            state = state_of_key(item.key)
-            if state is not None:
-                states.add(state)
-                digests[item.key] = _digest(item.value)
+    for item in items:
+        state = state_of_key(item.key)
+        if state is not None:
+            states.add(state)
+            digests[item.key] = _digest(item.value)
     if not states:
         return
     for key, value in store.scan_iter(DURABLE, limit=KEYS_AT_ONCE, timeout_s=timeout_s):

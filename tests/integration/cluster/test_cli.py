@@ -100,20 +100,19 @@ class TestLoad:
         shell.out("load", "-", "--input-format", "jsonl", stdin='{"key": "from-stdin", "value": [1]}\n')
         assert shell.rows("get", "from-stdin") == [1]
 
-    def test_load_reports_a_bad_line_and_how_many_keys_it_wrote(self, shell: Shell, tmp_path: Path) -> None:
+    def test_load_reports_a_bad_line_and_writes_nothing(self, shell: Shell, tmp_path: Path) -> None:
         file = tmp_path / "bad.csv"
-        file.write_text("b/1,one\nb/2,two\nb/3\nb/4,four\n")
+        file.write_text("key,value\nb/1,one\nb/2,two\nb/3\nb/4,four\n")
         stderr = shell.fails("load", str(file))
-        assert f"{file}:3: expected 2 fields and found 1" in stderr
-        assert "(written: 2, unknown: 0, not written: 0)" in stderr
-        assert [row["key"] for row in shell.rows("scan", "b/")] == ["b/1", "b/2"]
+        assert f"{file}:4: expected 2 fields and found 1" in stderr
+        assert shell.rows("scan", "b/") == []
 
     def test_load_reports_the_line_of_a_value_that_is_too_large(self, shell: Shell, tmp_path: Path) -> None:
         file = tmp_path / "large.csv"
-        file.write_text("l/1,one\nl/2," + "x" * 2_000_000 + "\nl/3,three\n")
+        file.write_text("key,value\nl/1,one\nl/2," + "x" * 2_000_000 + "\nl/3,three\n")
         stderr = shell.fails("load", str(file))
-        assert f"{file}:2: the encoded value has at least 2000000 bytes" in stderr
-        assert [row["key"] for row in shell.rows("scan", "l/")] == ["l/1"]
+        assert f"{file}:3: the encoded value has at least 2000000 bytes" in stderr
+        assert shell.rows("scan", "l/") == []
 
 
 class TestDump:

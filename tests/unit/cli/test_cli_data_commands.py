@@ -33,6 +33,10 @@ pytestmark = pytest.mark.quick
 class Client(Store):
     """The client methods that the commands use. It never unpickles."""
 
+    @property
+    def _requests(self) -> Requests:
+        return Requests(group="test", allow_pickle=False, limits=self.machine.limits)
+
     def get(self, key: str, default: Any = None, *, consistency: str = "linearizable") -> Any:
         page = self.page(key, limit=1).items
         return decode(page[key].value, allow_pickle=False) if key in page else default
@@ -57,7 +61,7 @@ class Client(Store):
         return nullcontext(self.changes)
 
     def contenders(self, prefix: str, *, limit: int | None = None) -> list[Contender]:
-        request = Requests(group="test", allow_pickle=False, limits=self.machine.limits).contenders(prefix, limit)
+        request = self._requests.contenders(prefix, limit)
         return request.decode(self.machine.query(request.data))
 
     def end_lease(self, lease_id: int) -> bool:
@@ -203,7 +207,7 @@ class TestScan:
 
 class TestLoad:
     def test_load_reports_duplicate_keys(self, store: Client) -> None:
-        result = run_ok("load", "-", "--input-format", "csv", "--format", "json", stdin="a,1\na,2\nb,3\n")
+        result = run_ok("load", "-", "--input-format", "csv", "--format", "json", stdin="key,value\na,1\na,2\nb,3\n")
         assert json.loads(result.stdout) == {"file": "-", "written": 2}
         assert "3 values for 2 keys. The last value of each key wins." in result.stderr
         assert store.get("a") == "2"
@@ -215,24 +219,23 @@ class TestLoad:
         assert result.stderr == "stdin: CSV, separated by ','; the first line names the columns\n" + (
             "Only the first 10 are shown.\nKeys: 21. This was a dry run, so nothing was written.\n"
         )
-        assert run(*words, stdin="a,1\nb\n").exit_code == 1
+        assert run(*words, stdin="key,value\na,1\nb\n").exit_code == 1
         assert not len(store.machine)
 
     @pytest.mark.parametrize(
         ("file_name", "text", "advice"),
         [
-            ("in.csv", "price;1,5\n", "--delimiter ';'"),
-            ("in.csv", "key;value\nprice;1,5\n", "--delimiter ';'"),
-            ("in.csv", "Value\tKey\n1,5\tprice\n", "--delimiter tab"),
-            ("in.csv", "price|1,5\n", "--delimiter '|'"),
-            ("in.csv", 'key,value,a|b\nprice,"1,5",\n', "--delimiter ','"),
-            ("in.txt", "price 1,5\n", "--input-format csv --delimiter ' '"),
+            ("in.csv", "product;cost in €\nprice;1,5\n", "--columns product 'cost in €'"),
+            ("in.tsv", "Prices\nValue\tKey\n1,5\tprice\n", "--skip-lines 1"),
+            ("in.csv", 'price,"1,5"\n', "--no-header"),
+            ("in.csv", "key;value;,key,value\nprice;1,5;\n", "--delimiter ';'"),
+            ("in.txt", "key;value\nprice;1,5\n", "--input-format csv"),
         ],
     )
-    def test_a_file_with_an_unclear_delimiter_loads_after_following_the_advice(
+    def test_an_unclear_file_loads_after_following_the_advice(
         self, store: Client, tmp_path: Path, file_name: str, text: str, advice: str
     ) -> None:
-        (file := tmp_path / file_name).write_text(text)
+        (file := tmp_path / file_name).write_text(text, "utf-8")
         rejected = run("load", str(file))
         assert rejected.exit_code != 0
         assert advice in rejected.stderr
@@ -241,16 +244,15 @@ class TestLoad:
         assert store.scan() == {"price": "1,5"}
 
     def test_blanks_around_a_field_need_a_choice(self, store: Client) -> None:
-        words, line = ["load", "-", "--input-format", "csv"], 'k1, "hello"\n'
+        words, line = ["load", "-", "--input-format", "csv", "--no-header"], 'k1, "hello"\n'
         assert "stdin:1: a key or value has blanks around it" in run(*words, stdin=line).stderr
         assert not len(store.machine)
         for blanks, value in (("strip", "hello"), ("keep", ' "hello"')):
             run_ok(*words, "--blanks", blanks, stdin=line)
             assert store.get("k1") == value
 
-    @pytest.mark.parametrize("end", ["", "bad\n"])
-    def test_warnings_are_printed_even_if_the_load_fails_later(self, store: Client, end: str) -> None:
-        result = run("load", "-", "--input-format", "csv", stdin=f"a,'x'\n{end}")
+    def test_warnings_are_printed(self, store: Client) -> None:
+        result = run("load", "-", "--input-format", "csv", "--no-header", stdin="a,'x'\n")
         assert "stdin:1: single quotes are loaded as data" in result.stderr
         assert store.get("a") == "'x'"
 
@@ -258,7 +260,7 @@ class TestLoad:
         for words in (["--delimiter", ";;"], ["--delimiter", '"'], ["--columns", "a", "b", "--no-header"]):
             assert run("load", "-", "--input-format", "csv", *words, stdin="a,1\n").exit_code == 2
         assert run("load", "-", "--input-format", "jsonl", "--delimiter", ";", stdin="a;1\n").exit_code == 2
-        run_ok("load", "-", "--input-format", "csv", "--delimiter", "tab", stdin="a\t1,5\n")
+        run_ok("load", "-", "--input-format", "csv", "--delimiter", "tab", stdin="key\tvalue\na\t1,5\n")
         assert store.get("a") == "1,5"
 
 

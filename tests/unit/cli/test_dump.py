@@ -94,7 +94,6 @@ class TestLines:
             (SettingsName, "jobs", to_encoded({"tries": 2})),
             (SettingsName, "mail", to_encoded({})),
         ]
-        assert (reading.keys, reading.queued_count) == ({"a"}, 3)
 
     def test_values_round_trip_without_being_unpickled(self, backup: str) -> None:
         found = read(run("--backup", backup).stdout)

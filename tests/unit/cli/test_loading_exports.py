@@ -44,7 +44,7 @@ LINES_WITH_CODE = [
 def test_no_file_but_a_dump_brings_code(line: dict[str, Any], option: str, store: kv.Client) -> None:
     files = {"jsonl": json.dumps(line), "json": json.dumps([line])}
     if line.get("key") in KEYS_WITH_CODE:
-        files["csv"] = f"{line['key']},a"
+        files["csv"] = f"key,value\n{line['key']},a"
     for input_format, text in files.items():
         rejected = run(f"load - --input-format {input_format} {option}", text)
         assert rejected.exit_code == 1
@@ -93,6 +93,6 @@ def test_load_reads_what_scan_writes(
 @pytest.mark.parametrize("header", ["Name,Code", "Name , Code", '"ID","Value"'])
 def test_the_advice_for_an_ambiguous_header_works(header: str, store: kv.Client) -> None:
     text = f"{header}\nann,1\n"
-    advice = run("load - --input-format csv", text).stderr.partition(": pass ")[2].partition(", or")[0]
+    advice = run("load - --input-format csv", text).stderr.partition(": pass ")[2].partition(". If")[0]
     assert run(f"load - --input-format csv {advice}", text).exit_code == 0
     assert store.scan() == {"ann": "1"}

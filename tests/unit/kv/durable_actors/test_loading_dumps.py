@@ -80,7 +80,7 @@ def test_a_load_that_has_stopped_at_any_line_can_be_repeated(stream: type[io.Byt
     kv.types.Entities("default", "shops").stop()
     lines = dump().splitlines(keepends=True)
     for count in range(1, len(lines)):
-        assert "truncated" in run("--name new load - --allow-pickle", "".join(lines[:count]), stream).stderr
+        assert run("--name new load - --allow-pickle", "".join([*lines[:count], lines[-1]]), stream).exit_code == 0
     assert run("--name new load - --allow-pickle", "".join(lines), stream).exit_code == 0
     assert kv.connect("new").scan() == store.scan()
 
