@@ -59,6 +59,11 @@ MEMORY_BUDGET: Final = click.option(
     metavar="MB",
     help="Megabytes of memory that the linearizability check may use for one key. Beyond that, the result is UNKNOWN.",
 )
+SPANS: Final = click.option(
+    "--spans",
+    is_flag=True,
+    help="Cover the spans in place of the operations: whole calls such as acquire, and the blocks of store.span.",
+)
 FORMAT: Final = click.option(
     "--format",
     "output",
@@ -100,8 +105,11 @@ def main() -> None:
     help="Like --include-failed, but rank a failure as slower than every answer. A percentile among the failures then "
     "has no number.",
 )
+@SPANS
 @escaping_errors()
-def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed: bool, failed_as_slowest: bool) -> None:
+def summary_command(
+    run: Path, output: str, by: tuple[str, ...], include_failed: bool, failed_as_slowest: bool, spans: bool
+) -> None:
     """Show the throughput and latency of a run.
 
     RUN is the directory of a recorded run. The command also shows, for each change of leader, how long writes or reads
@@ -110,7 +118,9 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     try:
         loaded = analysis.load_run(run)
         table = analysis.summary(
-            loaded, list(dict.fromkeys(by)), include_failed="as_slowest" if failed_as_slowest else include_failed
+            loaded.spans if spans else loaded,
+            list(dict.fromkeys(by)),
+            include_failed="as_slowest" if failed_as_slowest else include_failed,
         )
         gaps = analysis.leader_gaps(loaded)
     except (RunError, ImportError, OSError) as error:
@@ -147,7 +157,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
     """Show why the operations of a run were slow.
 
     RUN is the directory of a recorded run. The command shows what the median and the tail of the latency are made of,
-    and then the slowest operations, each with its cause.
+    and then the slowest operations and spans, each with its cause.
     """
     try:
         loaded = analysis.load_run(run)
@@ -155,7 +165,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
         from raft_actors.analysis.stats import parts  # noqa: PLC0415
 
         loaded = with_cache(loaded)
-        slowest = parts.slowest_operations(loaded)
+        slowest, spans = parts.slowest_operations(loaded), parts.slowest_spans(loaded)
         table = parts.breakdown(loaded, by or parts.default_grouping(loaded)).drop(columns="baseline")
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
@@ -165,12 +175,16 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
     for sentence in _warnings(loaded):
         echo(f"warning: {sentence}", err=True)
     if output != "table":
-        click.echo(_dump(output, {"breakdown": _plain_rows(table), "slowest": _plain_rows(slowest)}))
+        tables = {"breakdown": table, "slowest": slowest} | ({"slowest_spans": spans} if len(spans) else {})
+        click.echo(_dump(output, {name: _plain_rows(rows) for name, rows in tables.items()}))
         return
     click.echo("What the median (near p50) and the tail (the slowest 1 %) are made of; parts below 1 % are left out\n")
     echo(*parts.breakdown_lines(table))
     click.echo(f"\nThe slowest operations\n\n{_text(slowest.drop(columns='why'), 'none')}\n")
     echo(*parts.meanings(slowest["cause"]))
+    if len(spans):
+        click.echo(f"\nThe slowest spans\n\n{_text(spans.drop(columns='why'), 'none')}\n")
+        echo(*parts.meanings(spans["cause"]))
 
 
 @main.command("trace")
@@ -186,9 +200,9 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
 def trace_command(run: Path, start: float | None, end: float | None, output: Path | None) -> None:
     """Write a trace of a run for Perfetto.
 
-    RUN is the directory of a recorded run. Each operation between --start and --end is a span, with the parts of its
-    latency nested in it. Of more than 10,000 operations, the trace has those around the slowest one. The command prints
-    the path of the file, which https://ui.perfetto.dev opens.
+    RUN is the directory of a recorded run. The trace nests the spans between --start and --end, their operations, and
+    those operations' parts. Of more than 10,000 operations, the trace has those around the slowest one. The command
+    prints the path of the file, which https://ui.perfetto.dev opens.
     """
     start, end, path = start or 0, math.inf if end is None else end, output or run / "trace.json"
     if end < start:
@@ -302,8 +316,9 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
     metavar="COLUMN",
     help="Group the operations by this column, as in `summary`. [default: op, and for two sweeps fault too]",
 )
+@SPANS
 @escaping_errors()
-def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...]) -> None:
+def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], spans: bool) -> None:
     """Compare the speed of two runs.
 
     ONE and OTHER are directories of recorded runs. For each kind of operation, the command says whether OTHER was
@@ -311,7 +326,8 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...]) ->
     """
     try:
         runs = {path: analysis.load_run(path) for path in (one, other)}
-        table = analysis.compare(runs[one], runs[other], by=by or None)
+        first, second = runs[one], runs[other]
+        table = analysis.compare(first.spans if spans else first, second.spans if spans else second, by=by or None)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     except ValueError as error:

@@ -16,14 +16,14 @@ from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.checker.verdict import RunVerdict
 from raft_actors.analysis.frames import detail, events_of, is_of_actors, rows_with
-from raft_actors.analysis.run import Run, processes_of, processes_with_gaps, trimmed_until_ns
+from raft_actors.analysis.run import Run, parsed, processes_of, processes_with_gaps, trimmed_until_ns
 from raft_actors.analysis.stats.actors import actor_crashes, by_collection, call_times, host_deaths, unconfirmed_calls
 from raft_actors.analysis.stats.disturbances import DISTURBED, warnings_of_gaps
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, program_ops
 from raft_actors.analysis.stats.gaps import Outage, gaps_of_run
 from raft_actors.analysis.stats.outages import describe_outages, faults_with_gap, longest_gap
-from raft_actors.analysis.stats.parts import CAUSES, explain, has_parts
+from raft_actors.analysis.stats.parts import CAUSES, SLOW_MS, explain, has_parts, program_spans, slowest_spans
 from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
@@ -41,17 +41,18 @@ from raft_actors.recording.schema import (
     HOST_START,
     RUN_FORMAT,
     SETUP_CLIENT,
+    SPANS_SINCE_FORMAT,
     STALL_MS_MIN,
     STALLS_SINCE_FORMAT,
 )
 
-SLOW_MS: Final = 1000
 HOSTS_NAMED_MAX: Final = 3
 FAULTS_NAMED_MAX: Final = 3
 AT_ONCE_S: Final = 0.1
 """A gap that begins less than this many seconds after a fault is reported at the fault's time."""
 STEPS_OF_WAITS: Final = ("enter", "claim", "await_room", "take", "commit")
-"""The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction."""
+"""The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction.
+A run of an earlier format has no spans for those."""
 OTHER_KIND: Final = {"Reads": "writes", "Writes": "reads"}
 HISTORY: Final = {
     Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
@@ -163,7 +164,7 @@ def was_anything_slow(run: Run) -> list[Finding]:
     is shorter than `SLOW_MS`.
     """
     waits = [*_longest_crash(run), *_slowest_load(run), *_slowest_call(run), *_slowest_operation(run)]
-    waits += _dead_hosts(run)
+    waits += [*_slowest_spans(run), *_dead_hosts(run)]
     doubts = [*_unmeasured(run)]
     if _lacks_operations(run):
         doubts.append(Finding("open", "The longest gap in the store's answers is not known: rows are missing."))
@@ -288,6 +289,24 @@ def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
         yield row["latency_ms"], text
 
 
+def _slowest_spans(run: Run) -> Iterator[tuple[float, str]]:
+    """Describes the slowest span, and the slowest of each other cause that has made a span slow.
+
+    So a consumer that idles for a minute does not hide a wait of seconds for a lock.
+    """
+    for number, row in enumerate(slowest_spans(run).drop_duplicates("cause").to_dict("records")):
+        if number == 0 or row["latency_ms"] >= SLOW_MS:
+            text = f"A span of {caller_name(run)} took {duration(row['latency_ms'])}: {_span_name(row)}"
+            yield row["latency_ms"], f"{text}, at {row['t_invoke'] / 1e9:,.1f} s. The cause: {row['why']}."
+
+
+def _span_name(row: Mapping[Any, Any]) -> str:
+    """Returns a text such as "acquire of “gpu”", or "job (id=17)"."""
+    tags = ", ".join(f"{name}={value}" for name, value in parsed([row["tags"]])[0].items())
+    key = "" if pd.isna(row["key"]) or not row["key"] else f" of “{row['key']}”"
+    return f"{row['op']}{key}" + (f" ({tags:.200})" if tags else "")
+
+
 def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
     """Describes the run's longest time without an acknowledgement, whether or not a fault caused it."""
     longest = longest_gap(run)
@@ -347,10 +366,14 @@ def _unmeasured(run: Run) -> Iterator[Finding]:
     if lacks_hosts and (count := run.meta.get("clients_cut_off")):  # as in a run of release 2.0.0
         text = f"Processes that were killed, or still at work at the end: {count:,}."
         yield Finding("open", f"{text} The time in which a host of entities was down is not recorded.")
-    if program_ops(run)["op"].isin(STEPS_OF_WAITS).any():
+    if len(unended := (spans := program_spans(run))[spans["t_return"].isna()]):
+        first = unended.iloc[0].to_dict()
+        text = f"Spans that never ended: {len(unended):,}. The first is {_span_name(first)}"
+        yield Finding("open", f"{text}, since {first['t_invoke'] / 1e9:,.1f} s.")
+    if run.meta.get("format", RUN_FORMAT) < SPANS_SINCE_FORMAT and program_ops(run)["op"].isin(STEPS_OF_WAITS).any():
         text = "The rows of locks, queues, limiters and transactions are single requests."
         yield Finding("open", f"{text} A caller may have waited longer, across several of them.")
-    if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "calls")):
+    if any(trimmed_until_ns(run, frame) is not None for frame in ("ops", "spans", "calls")):
         yield Finding("open", "The waits at the run's beginning are not known, because their rows were deleted.")
 
 

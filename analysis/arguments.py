@@ -51,6 +51,13 @@ def frame_of(source: object, name: str, *columns: str) -> pd.DataFrame:
     return frame
 
 
+def timed_frame(run: object, frame: str) -> pd.DataFrame:
+    """Returns the run's operations or spans. Raises `ConfigError` if `frame` names neither, or `run` is not a run."""
+    if frame not in ("ops", "spans"):
+        raise ConfigError(f'frame={frame!r:.80} must be "ops" or "spans"')
+    return frame_of(require_run(run), frame)
+
+
 def require_run(source: object) -> Run:
     """Returns `source`. Raises `WrongArgumentType` if it is not a run."""
     if not isinstance(source, Run):

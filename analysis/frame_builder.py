@@ -145,7 +145,7 @@ def build_frame(frame: FrameSchema, read: Callable[[Column], Any], utc_start_ns:
         columns[column.name] = times if column is clock else _to_pandas(column, read(column), order)
         if len(times) > 10 * PIECE_ROWS:
             pa.default_memory_pool().release_unused()  # NumPy cannot reuse the memory that Arrow has freed
-    if frame.name == "ops":
+    if frame.name in ("ops", "spans"):
         _fill_latencies(columns)
     columns["time"] = pd.DatetimeIndex(times + int(utc_start_ns), dtype=UTC_NS, copy=False).array
     loaded = pd.DataFrame(columns, copy=False)

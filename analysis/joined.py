@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
@@ -17,8 +18,8 @@ def concat(runs: Mapping[Any, Run], frame: str = "ops", *, names: Sequence[str] 
     """Concatenates one frame of several runs, and adds a column `run` with each run's name.
 
     Times of different runs are unrelated: each run measures time from its own start. If any run was simulated, the
-    column `simulated_seed` has each run's seed, and is null for a run on Ray. Operations also get the columns that only
-    their whole run can give: `phase`, and the `cause` and the parts of `explain`.
+    column `simulated_seed` has each run's seed, and is null for a run on Ray. Operations and spans also get the columns
+    that only their whole run can give: `phase`, and the `cause` and the parts of `explain`.
 
     Example:
         ops = analysis.concat({(3, "lan"): one, (5, "lan"): other}, names=["members", "network"])
@@ -37,13 +38,13 @@ def concat(runs: Mapping[Any, Run], frame: str = "ops", *, names: Sequence[str] 
             not have one part for each of `names`, or the frame has such a column already.
     """
     joined = join_frames(runs, frame, names)
-    if frame == "ops":
-        derived = pd.concat(map(_derived_columns, runs.values()), ignore_index=True)
+    if frame in ("ops", "spans"):
+        derived = pd.concat([_derived_columns(run, frame) for run in runs.values()], ignore_index=True)
         for name in derived.columns.difference(joined.columns, sort=False):  # a user's column keeps its name
             joined[name] = derived[name]
     return joined
 
 
-def _derived_columns(run: Run) -> pd.DataFrame:
-    table = phases(run).to_frame()
-    return pd.concat([table, explain(run)], axis="columns") if has_parts(run) else table
+def _derived_columns(run: Run, frame: str) -> pd.DataFrame:
+    table = phases(replace(run, ops=getattr(run, frame))).to_frame()
+    return pd.concat([table, explain(run, frame)], axis="columns") if has_parts(run) else table

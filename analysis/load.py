@@ -1,9 +1,9 @@
 """Loads a recorded run from its directory into pandas dataframes (*frames*), and validates them.
 
-A *run* is what a store records if it is started with `record_dir`: one table each for operations, events, faults,
-RPCs, samples, logs, and the calls and commits of durable actors (raft_actors/recording/schema.py). A table is stored as
-JSON lines, until `close_run` converts it to parquet.
-An interrupted run loads as far as it goes, and says so in its `meta`.
+A *run* is what a store records if it is started with `record_dir`: one table each for operations, spans, events,
+faults, RPCs, samples, logs, and the calls and commits of durable actors (raft_actors/recording/schema.py). A table is
+stored as JSON lines, until `close_run` converts it to parquet. An interrupted run loads as far as it goes, and says so
+in its `meta`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import json
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -94,10 +95,10 @@ def _load_frames(
 
 
 def _run_of(directory: Path, meta: dict[str, Any], frames: dict[str, pd.DataFrame], unreadable: dict[str, int]) -> Run:
-    """Returns the run without its outdated rows. Adds the column `fault` to the given `ops` and `rpcs`."""
+    """Returns the run without its outdated rows. Adds the column `fault` to the given frames."""
     written, frames = meta.get("rows", {}), dict(frames)
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
-    for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults)):
+    for name, outdated in (("calls", _outdated_calls), ("faults", _outdated_faults), ("spans", _outdated_spans)):
         if len(frames[name]) > 1 and (is_outdated := outdated(frames[name])).any():
             frames[name] = frames[name][~is_outdated].reset_index(drop=True)
             if name in written:  # lower the count of written rows too, or the dropped rows would look lost
@@ -113,10 +114,14 @@ def _draw_overview(run: Run) -> Any:
     return import_module("raft_actors.analysis.plots.figures").overview(run)
 
 
-def _outdated_faults(faults: pd.DataFrame) -> pd.Series[bool]:
-    """Marks all rows of each fault but its newest: the last row with an end, or else the last row."""
-    by_age = faults.sort_values("t_end", key=lambda ends: ends.notna(), kind="stable")
-    return by_age.duplicated("fault_id", keep="last").sort_index()
+def _outdated(name: str, end: str, frame: pd.DataFrame) -> pd.Series[bool]:
+    """Marks all rows with one id in the column `name` but the newest: the last row with an `end`, or else the last."""
+    by_age = frame[[name, end]].sort_values(end, key=lambda ends: ends.notna(), kind="stable")
+    return by_age.duplicated(name, keep="last").sort_index()
+
+
+_outdated_faults: Final = partial(_outdated, "fault_id", "t_end")
+_outdated_spans: Final = partial(_outdated, "span_id", "t_return")
 
 
 def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
@@ -127,7 +132,7 @@ def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
 def close_run(path: str | Path) -> bool:
     """Converts the JSON lines of a closed run to parquet. May be called again.
 
-    The files of `ops` and `rpcs` have the column `fault` too.
+    The files of `ops`, `spans` and `rpcs` have the column `fault` too.
 
     A frame with lines that cannot be read, or with a file that is a link, stays as it is, and loads as before.
     The call also raises what `load_run` raises.

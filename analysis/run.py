@@ -1,6 +1,6 @@
-"""`Run`: a store's recorded activity as eight pandas dataframes, plus metadata. `load_run` returns it.
+"""`Run`: a store's recorded activity as nine pandas dataframes, plus metadata. `load_run` returns it.
 
-The frames hold the clients' operations, the members' events, the injected faults, the RPCs, periodic samples of
+The frames hold the clients' operations and spans, the members' events, the injected faults, the RPCs, samples of
 each member, the changes of its log, and the calls and commits of durable actors. The statistics are in stats/,
 beginning with summary.py. This file only works out whether the recording is incomplete (its *gaps*).
 """
@@ -56,6 +56,7 @@ class Run:
 
     path: Path
     ops: pd.DataFrame
+    spans: pd.DataFrame
     rpcs: pd.DataFrame
     events: pd.DataFrame
     faults: pd.DataFrame
@@ -95,6 +96,7 @@ class Run:
         """Yields each frame's name, its number of rows, and its commonest kinds of rows, as in "ok 950, unknown 2"."""
         for name, counted_column in {
             "ops": "status",
+            "spans": "op",
             "events": "kind",
             "faults": "kind",
             "samples": "member",

@@ -152,9 +152,10 @@ def counted(count: int, what: str, plural: str = "") -> str:
 def kinds_of(ops: pd.DataFrame) -> str:
     """Says which operations a figure shows: "put operations", "get and put operations", "operations of 5 kinds"."""
     kinds = sorted(map(str, ops["op"].dropna().unique())) if "op" in ops else []
+    what = "spans" if "marked" in ops else "operations"
     if len(kinds) > KINDS_NAMED_MAX:
-        return f"operations of {len(kinds)} kinds"
-    return f"{' and '.join(filter(None, [', '.join(kinds[:-1]), *kinds[-1:]]))} operations".lstrip()
+        return f"{what} of {len(kinds)} kinds"
+    return f"{' and '.join(filter(None, [', '.join(kinds[:-1]), *kinds[-1:]]))} {what}".lstrip()
 
 
 def simulated(seeds: Iterable[int | None]) -> str:

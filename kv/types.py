@@ -2,6 +2,7 @@
 
 - Handles: `Lock`, `Semaphore`, `Permit`, `Election`, `Barrier`, `Lease`, `Counter`, `RateLimiter`, `Queue`, `Claim`,
   `Watch` and `Transaction`. Each has a twin for coroutines, such as `AsyncLock`.
+- `Span`, from `store.span`.
 - Results: `Versioned`, `Committed`, `Change`, `QueueState`, `Status` and others.
 
 Example:
@@ -18,6 +19,7 @@ TYPE_CHECKING = False  # not imported, because `typing` needs the standard libra
 
 # These names are imported on first use, so that an annotation loads only the class that it names.
 if TYPE_CHECKING:
+    from raft_actors.client.spans import Span as Span
     from raft_actors.client.timeouts import UseDefault as UseDefault
     from raft_actors.kv.durable_actors.admin.listing import DurableState as DurableState
     from raft_actors.kv.durable_actors.entities.caller.handles import AsyncEntities as AsyncEntities

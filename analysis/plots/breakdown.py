@@ -11,10 +11,11 @@ import pandas as pd
 from matplotlib.axes import Axes
 
 from raft_actors.analysis.arguments import frame_of
+from raft_actors.analysis.joined import concat
 from raft_actors.analysis.plots.figures import axes_for
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run
-from raft_actors.analysis.stats.parts import BANDS, COLUMNS, breakdown, largest_parts
+from raft_actors.analysis.stats.parts import BANDS, breakdown, columns_in, largest_parts
 from raft_actors.analysis.wording import duration, kinds_of
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -33,6 +34,14 @@ COLOURS: Final = {
     "applying": "#F0E442",
     "unanswered": "#E0554D",
     "unexplained": "#F2F2F2",
+    "lock wait": "#C98F5A",
+    "barrier wait": "#8FBC5A",
+    "queue wait": "#7FD1D9",
+    "rate limit": "#D98FD1",
+    "watch wait": "#C5D98F",
+    "hand-over": "#FFC48C",
+    "conflict": "#F2A0A0",
+    "own code": "#8FA3B8",
 }
 GROUPS_MAX: Final = 10
 LINE_CHARACTERS: Final = 150
@@ -40,7 +49,9 @@ LINE_CHARACTERS: Final = 150
 NAME_CHARACTERS: Final = 28
 
 
-def plot_breakdown(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
+def plot_breakdown(
+    run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, frame: str = "ops", ax: Axes | None = None
+) -> Axes:
     """Plots what the median and the tail of the latency are made of, in the parts of `explain`.
 
     The *median* is the mean of the operations from p45 to p55 that are within 10 % of the p50. The *tail* is the mean
@@ -51,8 +62,9 @@ def plot_breakdown(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, a
     A bar's label names its largest part. If that part is a wait for other operations, the label adds their cause.
 
     Args:
-        run: A run, from `load_run`; or the operations of runs from `concat`, which you may filter first.
+        run: A run, from `load_run`; or the operations or spans of runs from `concat`, which you may filter first.
         by: The column or columns whose values get two bars each, as in `summary`.
+        frame: Which frame of a run to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
@@ -62,8 +74,10 @@ def plot_breakdown(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, a
         RunError: The run was recorded by release 2.3 or earlier.
         ConfigError: `run` is neither a run nor a frame from `concat`, or lacks a column.
     """
+    if frame != "ops" and isinstance(run, Run):
+        run = concat({"run": run}, frame)
     table, ops = breakdown(run, by), frame_of(run, "ops")
-    kinds = literal(kinds_of(ops.filter(["op"])[ops["client"] != SETUP_CLIENT]))
+    kinds = literal(kinds_of(ops.filter(["op", "marked"])[ops["client"] != SETUP_CLIENT]))
     title = f"What the median and the tail (the slowest 1 %) of {kinds} are made of"
     tails = table[table["band"] == "tail"].sort_values("latency_ms", ascending=False)
     if len(tails) > GROUPS_MAX:
@@ -79,7 +93,7 @@ def plot_breakdown(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, a
     bar_characters = LINE_CHARACTERS - NAME_CHARACTERS - max(map(len, labels), default=0)
     positions = np.arange(len(table))
     lanes, left = positions + 0.4 * (positions // len(BANDS)), np.zeros(len(table))
-    for cause, column in COLUMNS.items():
+    for cause, column in columns_in(table).items():
         percents = (100 * table[column] / table["latency_ms"]).fillna(0).to_numpy()
         if (percents >= 0.1).any():
             axes.barh(lanes, percents, left=left, height=0.9, color=COLOURS[cause], label=cause)

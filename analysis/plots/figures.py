@@ -35,7 +35,7 @@ from matplotlib.patches import Patch, StepPatch
 from matplotlib.text import Text
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
-from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run
+from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run, timed_frame
 from raft_actors.analysis.frames import join_frames, key_columns, simulated_seeds
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import (
@@ -228,7 +228,7 @@ def _load(ops: pd.DataFrame) -> str:
 
 
 @checked(window=positive_time_span)
-def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
+def plot_rate(run: Run, window: str = "1s", *, frame: str = "ops", ax: Axes | None = None) -> Axes:
     """Plots the answered operations per second, by operation, and the failed ones. Each fault starts a new window.
 
     An outage has its own window, so it shows even if it is shorter than `window`.
@@ -236,16 +236,18 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     Args:
         run: A run, from `load_run`.
         window: Length of a window, as pandas writes it: "1s", "100ms".
+        frame: Which frame to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
         The axes.
     """
-    edges = edges_at_faults(require_run(run), window, gaps_of_run(run).outages)
-    axes, ops = axes_for(ax, run), run.ops
+    ops = timed_frame(run, frame)
+    edges = edges_at_faults(run, window, gaps_of_run(run).outages, frame)
+    axes = axes_for(ax, run)
     # An answered operation is counted under its kind, and a failed one under its status.
     names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string").where(is_failure(ops)))
-    rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run.ops)
+    rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(ops)
     if len(rates):
         answered = rates.drop(columns=list(FAILURES), errors="ignore").sum(axis="columns")
         axes.stairs(answered, edges / 1e9, fill=True, color="#000000", alpha=0.13, linewidth=0, label="all answered")
@@ -254,7 +256,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     for name in (name for name in FAILURES if name in rates):
         axes.stairs(rates[name], edges / 1e9, fill=True, color=FAILURES[name], alpha=0.8, zorder=3, label=name)
     axes.set_ylim(bottom=0)
-    axes.set_ylabel("operations / s")
+    axes.set_ylabel("operations / s" if frame == "ops" else "spans / s")
     return over_time(axes, run, f"Throughput, in windows of about {window}")
 
 
@@ -264,7 +266,7 @@ def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
     return rates.where(has_begun & has_more)
 
 
-def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
+def plot_latency(run: Run, *, frame: str = "ops", ax: Axes | None = None) -> Axes:
     """Plots the latency of each operation against the time of its invocation.
 
     The shape and colour of a point show the kind of operation. A failed operation has a larger point, in the colour of
@@ -272,24 +274,27 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
 
     Args:
         run: A run, from `load_run`.
+        frame: Which frame to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
         The axes.
     """
-    axes, ops = axes_for(ax, run), run.ops[["op", "status", "t_invoke", "latency_ms"]]
-    ops = ops.assign(status=ops["status"].mask(is_answered(run.ops), "ok"))  # a rejection is drawn as any other answer
+    rows = timed_frame(run, frame)
+    axes, ops = axes_for(ax, run), rows[["op", "status", "t_invoke", "latency_ms"]]
+    ops = ops.assign(status=ops["status"].mask(is_answered(rows), "ok"))  # a rejection is drawn as any other answer
     ops = ops.dropna(subset="latency_ms")
-    title = "Latency of each operation, at its invocation"
+    what = "operation" if frame == "ops" else "span"
+    title = f"Latency of each {what}, at its invocation"
     if len(ops) > POINTS_MAX:
-        title = f"Latency of {POINTS_MAX:,} of {len(ops):,} operations, the slowest and those that failed among them"
+        title = f"Latency of {POINTS_MAX:,} of {len(ops):,} {what}s, the slowest and those that failed among them"
         failed = ops[ops["status"] != "ok"].nlargest(POINTS_MAX // 2, "latency_ms")
         slowest = ops.nlargest(POINTS_MAX // 100, "latency_ms")  # few: more would look like the bulk
         kept = failed.index.union(slowest.index)
         others = ops.drop(kept).sample(POINTS_MAX - len(kept), random_state=0)
         ops = pd.concat([ops.loc[kept], others])
     points = ops[["op", "status"]].assign(x=ops["t_invoke"] / 1e9, y=ops["latency_ms"].clip(lower=0.001))
-    ok, styles = points[points["status"] == "ok"], _op_styles(run.ops)
+    ok, styles = points[points["status"] == "ok"], _op_styles(rows)
     markers = dict(zip(styles, cycle(MARKERS), strict=False))
     # The slowest are few and matter most, so they are large; the other points shrink as their number grows.
     ok = ok.assign(size=np.where(ok["y"] >= ok["y"].quantile(0.998), 22, np.clip(60_000 / (len(ok) + 1), 3, 14)))
@@ -304,11 +309,11 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     for status in (status for status in FAILURES if (points["status"] == status).any()):
         legend_entries.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
     latency_axis(axes)
-    return over_time(axes, run, title + _failed_note(run.ops), named=legend_entries)
+    return over_time(axes, run, title + _failed_note(rows), named=legend_entries)
 
 
 @checked(window=positive_time_span)
-def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
+def plot_percentiles(run: Run, window: str = "1s", *, frame: str = "ops", ax: Axes | None = None) -> Axes:
     """Plots latency quantiles of the operations that ended in each time window, and the share that failed.
 
     A failure ranks as slower than every answer. A quantile is omitted where it is among the failures, or where a
@@ -317,14 +322,16 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     Args:
         run: A run, from `load_run`.
         window: Length of a window, as pandas writes it: "1s", "100ms".
+        frame: Which frame to draw: "ops" or "spans".
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
         The axes.
     """
-    edges = edges_at_faults(require_run(run), window)
+    rows = timed_frame(run, frame)
+    edges = edges_at_faults(run, window, frame=frame)
     axes = axes_for(ax, run)
-    found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
+    found = percentiles_between(edges, end_of(rows).to_numpy(), rows, (*QUANTILES, 1))
     if (failed_shares := found.pop("failed_share").fillna(0)).any():
         heights = failed_shares.mask(failed_shares > 0, failed_shares.clip(lower=FAILED_HEIGHT_MIN))
         style: dict[str, Any] = {
@@ -338,8 +345,8 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
         _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
     latency_axis(axes)
-    title = f"Latency of {literal(kinds_of(run.ops))} by quantile, in windows of about {window}"
-    return over_time(axes, run, title + _failed_note(run.ops))
+    title = f"Latency of {literal(kinds_of(rows))} by quantile, in windows of about {window}"
+    return over_time(axes, run, title + _failed_note(rows))
 
 
 def _failed_note(ops: pd.DataFrame) -> str:

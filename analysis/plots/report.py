@@ -53,7 +53,14 @@ from raft_actors.analysis.stats.disturbances import WARNING, stalls
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import NO_FAULT, fault_sets, program_ops
 from raft_actors.analysis.stats.outages import distributions, leader_gaps, unavailability
-from raft_actors.analysis.stats.parts import default_grouping, has_parts, meanings, slowest_operations
+from raft_actors.analysis.stats.parts import (
+    default_grouping,
+    has_parts,
+    meanings,
+    program_spans,
+    slowest_operations,
+    slowest_spans,
+)
 from raft_actors.analysis.stats.replication import elections, rpc_latency, snapshots
 from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
 from raft_actors.analysis.wording import (
@@ -76,6 +83,10 @@ TIMELINES_MAX: Final = 3
 OPERATIONS_NOTE: Final = (
     "failed_share: operations without an answer. rate: ok operations per second of active_s, the time in which such "
     "operations ran. Latencies are of ok operations. A quantile with too few samples is left out: p99 needs 100."
+)
+SPANS_NOTE: Final = (
+    "A span is a call that waits or needs several operations, or a block of store.span. failed_share: spans that "
+    "raised an error or never ended. Latencies are of the others."
 )
 RANKED_NOTE: Final = (
     "A failure ranks as slower than every answer. A quantile has no number if it is among the failures, or has too few "
@@ -206,12 +217,21 @@ def _experiment(run: Run) -> Iterator[str]:
 
 
 def _causes(run: Run) -> tuple[str, str]:
-    """Renders the breakdown of the latency, and the slowest operations; nothing for a run of an earlier release."""
+    """Renders the breakdown of the latency, and the slowest operations and spans; nothing for too old a run."""
     if not has_parts(run):
         return "", ""
     breakdown = picture("", plot_breakdown(run, default_grouping(run)).figure, alt="What the latency is made of")
     slowest = slowest_operations(run).drop(columns="why")
-    return breakdown, table("The slowest operations", slowest, " ".join(meanings(slowest["cause"])))
+    parts = [table("The slowest operations", slowest, " ".join(meanings(slowest["cause"])))]
+    if len(spans := slowest_spans(run).drop(columns="why")):
+        parts += [
+            table(
+                "Spans", summary(program_spans(run))[["op", "count", "failed_share", *QUANTILES, *BOUNDS]], SPANS_NOTE
+            ),
+            picture("", plot_breakdown(run, frame="spans").figure, alt="What the spans are made of"),
+            table("The slowest spans", spans, " ".join(meanings(spans["cause"]))),
+        ]
+    return breakdown, "\n".join(parts)
 
 
 def _by_fault(run: Run, title: str) -> str:

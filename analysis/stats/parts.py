@@ -21,17 +21,18 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.arguments import frame_of, require_run, timed_frame
 from raft_actors.analysis.frames import detail, events_of
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, attached_sets, measured_ops
 from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
+from raft_actors.analysis.stats.spans import SPAN_CAUSES, column_of, divide_spans
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.wording import counted, duration
 from raft_actors.errors import RunError, WrongArgumentType
-from raft_actors.recording.schema import PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
+from raft_actors.recording.schema import DURABLE_KEYS, PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
 
 CAUSES: Final = {
     "sent late": "the program invoked it after its due time",
@@ -50,12 +51,15 @@ CAUSES: Final = {
     "unexplained": "the run has no record of this time",
 }
 """The name of each part, in the order of an operation's way, and its meaning in words."""
-COLUMNS: Final = {cause: f"{cause.replace(' ', '_')}_ms" for cause in CAUSES}
+COLUMNS: Final = {cause: column_of(cause) for cause in CAUSES}
+MEANINGS: Final = CAUSES | SPAN_CAUSES
 BANDS: Final = {"median": (0.45, 0.55), "tail": (0.99, 1.0)}
 """The quantiles between which `breakdown` averages the operations."""
 MEDIAN_TOLERANCE: Final = 0.1
 """The median's band has only the operations whose latency differs from the p50 by at most this share."""
 SLOWEST_COUNT: Final = 10
+SLOW_MS: Final = 1000
+"""A report calls a wait of this length slow."""
 BATCHES_AHEAD_MAX: Final = 64
 """How many of the batches ahead of an operation may share the blame for its time in the queue."""
 WAITS: Final = ("sent late", "client queue", "server queue")
@@ -76,8 +80,8 @@ _POSITIONS: Final = {cause: position for position, cause in enumerate(CAUSES)}
 
 
 @cached
-def explain(run: Run | pd.DataFrame) -> pd.DataFrame:
-    """Returns each operation's latency in parts that add up, and its cause.
+def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
+    """Returns each operation's or span's latency in parts that add up, and its cause.
 
     Example:
         parts = analysis.explain(run)
@@ -91,23 +95,35 @@ def explain(run: Run | pd.DataFrame) -> pd.DataFrame:
     `cause` names the largest part, as in "lost calls". But the time that an operation has queued behind another batch
     or log entry counts towards the cause of that batch or entry, and so does the lateness after a slow call.
 
+    A span also has `lock_wait_ms`, `barrier_wait_ms`, `queue_wait_ms`, `rate_limit_ms`, `watch_wait_ms`,
+    `hand_over_ms`, `conflict_ms` and `own_code_ms`. Overlapping operations count once. Its `cause` is its largest part.
+
     Args:
-        run: A run, from `load_run`; or the operations of runs from `concat`, which you may filter first.
+        run: A run, from `load_run`; or the operations or spans of runs from `concat`, which you may filter first.
+        frame: Which frame of a run to explain: "ops" or "spans".
 
     Returns:
-        A frame with the index of the operations, and the columns `latency_ms`, `cause` and the parts.
+        A frame with the index of that frame, and the columns `latency_ms`, `cause` and the parts. For a run's spans, it
+        begins with `op`, `key` and `tags`.
 
     Raises:
         RunError: The run was recorded by release 2.3 or earlier.
-        ConfigError: `run` is neither a run nor a frame from `concat`, or lacks a column that is needed.
+        ConfigError: `run` is neither a run nor a frame from `concat`, or lacks a column that is needed. Or `frame`
+            has another value.
     """
     if isinstance(run, pd.DataFrame):
-        if not {*(columns := ["latency_ms", "cause", *COLUMNS.values()])} <= {*run}:
+        if not {"latency_ms", "cause", *COLUMNS.values()} <= {*run}:
             raise WrongArgumentType(
-                "the frame lacks the parts of its latencies: pass the whole run, or a frame from `analysis.concat` of "
+                "the frame lacks the parts of its latencies: pass the whole run, as in explain(run) or "
+                'explain(run, "spans"), or a frame from `analysis.concat` of '
                 "runs that were recorded after release 2.3"
             )
-        return run[columns]
+        return run[["latency_ms", "cause", *columns_in(run).values()]]
+    if frame != "ops":
+        spans = timed_frame(run, frame)
+        op_parts = explain(run)[list(COLUMNS.values())].set_axis(list(CAUSES), axis="columns")
+        of_spans = divide_spans(spans, frame_of(run, "ops", "span_id", "key", "verdict"), op_parts)
+        return spans[["op", "key", "tags", "latency_ms"]].join(of_spans)
     ops = frame_of(require_parts(run), "ops", *_RECORDED)
     entries = _entries_of(ops, run.logs)
     parts = _divide(run, entries)
@@ -118,6 +134,11 @@ def explain(run: Run | pd.DataFrame) -> pd.DataFrame:
     table.insert(0, "latency_ms", latency_ms)
     table.insert(1, "cause", pd.Series(pd.Categorical.from_codes(codes, pd.Index(list(CAUSES))), ops.index))
     return table
+
+
+def columns_in(table: pd.DataFrame) -> dict[str, str]:
+    """Returns the columns of a table's parts, by their causes."""
+    return {cause: column_of(cause) for cause in MEANINGS if column_of(cause) in table}
 
 
 def require_parts(run: Run) -> Run:
@@ -365,7 +386,9 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     parts = explain(run)
     ops, by = grouped_ops(run, by, "client", "status")
     parts = parts.loc[ops.index] if isinstance(run, Run) else explain(ops)
-    is_shown = (ops["client"] != SETUP_CLIENT).to_numpy() & parts["cause"].notna().to_numpy()
+    is_shown = (ops["client"] != SETUP_CLIENT).to_numpy() & parts[["cause", "latency_ms"]].notna().all(
+        axis=1
+    ).to_numpy()
     ops, parts = (each[is_shown].reset_index(drop=True) for each in (ops, parts))
     groups = ops.groupby(by, observed=True, dropna=False)
     names, numbers = group_names(groups), groups.ngroup()
@@ -382,7 +405,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
         causes = causes.astype(object).where(largest.isin(WAITS), largest)
         tables.append(means.assign(group=names, band=band, count=chosen.value_counts(), cause=causes).join(is_baseline))
     table: pd.DataFrame = pd.concat(tables).sort_index(kind="stable", ignore_index=True)
-    return table[["group", "band", "count", "latency_ms", "cause", *COLUMNS.values(), "baseline"]]
+    return table[["group", "band", "count", "latency_ms", "cause", *columns_in(table).values(), "baseline"]]
 
 
 def _is_baseline(ops: pd.DataFrame) -> pd.Series[bool]:
@@ -413,7 +436,8 @@ def _is_in_band(
 
 def largest_parts(table: pd.DataFrame) -> pd.Series[Any]:
     """Returns the name of each row's largest part."""
-    return pd.Series(np.array(list(CAUSES))[table[list(COLUMNS.values())].to_numpy().argmax(axis=1)], table.index)
+    columns = columns_in(table)
+    return pd.Series(np.array(list(columns))[table[list(columns.values())].to_numpy().argmax(axis=1)], table.index)
 
 
 def breakdown_lines(table: pd.DataFrame) -> Iterator[str]:
@@ -440,6 +464,27 @@ def slowest_operations(run: Run) -> pd.DataFrame:
     return shown.assign(cause=causes, why=causes.map(CAUSES))
 
 
+def program_spans(run: Run) -> pd.DataFrame:
+    """Returns the spans, without those that prepare a fault experiment or keep a durable actor's state."""
+    is_of_actors = run.spans["key"].astype("string").str.startswith(DURABLE_KEYS).fillna(False)
+    return run.spans[(run.spans["client"] != SETUP_CLIENT) & ~is_of_actors]
+
+
+@cached
+def slowest_spans(run: Run) -> pd.DataFrame:
+    """Like `slowest_operations`, for the outermost spans. Adds the slowest span of each other cause, if it is slow."""
+    spans = program_spans(run).dropna(subset="latency_ms")
+    shown = spans[["t_invoke", "client", "op", "key", "tags", "status", "latency_ms"]]
+    if spans.empty or not has_parts(run):
+        return shown.head(0).assign(cause="", why="")
+    shown = shown.join(explain(run, "spans")["cause"]).sort_values("latency_ms", ascending=False)
+    outermost = shown.index[~spans["parent_id"].isin(spans["span_id"])[shown.index]]
+    is_slowest = shown.index.isin(outermost[:SLOWEST_COUNT])
+    is_other = ~shown["cause"].duplicated() & ~shown["cause"].isin(shown["cause"][is_slowest])
+    shown = shown[is_slowest | (is_other & (shown["latency_ms"] >= SLOW_MS))]
+    return shown.assign(why=shown["cause"].map(MEANINGS))
+
+
 def meanings(causes: pd.Series[Any]) -> list[str]:
     """Returns a sentence for each different cause."""
-    return [f"{cause}: {CAUSES[cause]}." for cause in causes.unique()]
+    return [f"{cause}: {MEANINGS[cause]}." for cause in causes.unique()]

@@ -82,18 +82,18 @@ def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.Datet
     return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
 
 
-def edges_at_faults(run: Run, window: str, outages: Sequence[Outage] = ()) -> Any:
+def edges_at_faults(run: Run, window: str, outages: Sequence[Outage] = (), frame: str = "ops") -> Any:
     """Returns the edges of windows of about this length, in ns since the run's start, from the first invocation to the
-    last return. A window begins with each fault, so that none mixes the time before a fault with the time after it;
-    only faults within half a window of another edge share one.
+    last return in the `frame`. A window begins with each fault, so that none mixes the time before a fault with the
+    time after it; only faults within half a window of another edge share one.
 
     Each of the `outages` gets windows of its own. The operations that waited are all answered at an outage's end, so a
     window that held both the outage and its end would have the usual rate.
     """
-    if run.ops.empty:
+    if (rows := getattr(run, frame)).empty:
         return np.zeros(1, dtype="int64")
-    step_ns, last = pd.Timedelta(window).value, int(end_of(run.ops).max())
-    fixed_edges = _edges_of_outages(run, outages, int(run.ops["t_invoke"].min()), last, step_ns // 4)
+    step_ns, last = pd.Timedelta(window).value, int(end_of(rows).max())
+    fixed_edges = _edges_of_outages(run, outages, int(rows["t_invoke"].min()), last, step_ns // 4)
     for start in run.faults["t_start"]:
         at = bisect(fixed_edges, start)
         if 0 < at < len(fixed_edges) and fixed_edges[at - 1] + step_ns // 2 <= start <= fixed_edges[at] - step_ns // 2:

@@ -29,6 +29,7 @@ from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, Conten
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
+from raft_actors.kv.recipes.handle import spanned
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.wait_queue import Acquisition, WaitQueue, one_timeout
 
@@ -141,6 +142,7 @@ class Barrier(_Barrier):
 
     @blocking
     @checked(timeout=WAIT, timeout_s=WAIT)
+    @spanned("barrier wait")
     async def wait(
         self, timeout: float | UseDefault | None = USE_DEFAULT, *, timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> BarrierResult:

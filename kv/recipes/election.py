@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from raft_actors.client.spans import Span
 from raft_actors.common.checks import checked
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.errors import Cancelled, UseAio
@@ -59,6 +60,9 @@ class _Election(Generic[L]):
         """
         self._lock.cancel()
 
+    def _span(self, op: str, wait: str | None = None) -> Span:
+        return self._lock._calls.records.span(op, self._lock._name, wait)
+
 
 class Election(_Election[Lock]):
     """An election, from `store.election(name)`. It has one leader at a time. Thread-safe.
@@ -84,7 +88,8 @@ class Election(_Election[Lock]):
             LeaseEnded: Leadership was lost while the function ran.
             UseAio: `function` is a coroutine function.
         """
-        with ExitStack() as block:  # unlike `acquire`, a block does not wait for a former leader that still runs
+        # Unlike `acquire`, a block does not wait for a former leader that still runs.
+        with self._span("run"), ExitStack() as block:
             try:
                 term = block.enter_context(self._lock)
             except Cancelled:
@@ -103,7 +108,9 @@ class Election(_Election[Lock]):
         """
         with _Observer(self._lock) as observer:
             while True:
-                yield self._lock._calls.run(observer.next_leader())
+                with self._span("observe", "watch wait"):
+                    leader = self._lock._calls.run(observer.next_leader())
+                yield leader
 
 
 class AsyncElection(_Election[AsyncLock]):
@@ -113,6 +120,7 @@ class AsyncElection(_Election[AsyncLock]):
     async def run(self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
         """Like `Election.run`, for a coroutine function."""
         async with AsyncExitStack() as block:
+            block.enter_context(self._span("run"))
             try:
                 term = await block.enter_async_context(self._lock)
             except Cancelled:
@@ -123,7 +131,9 @@ class AsyncElection(_Election[AsyncLock]):
         """Like `Election.observe`."""
         with _Observer(self._lock) as observer:
             while True:
-                yield await observer.next_leader()
+                with self._span("observe", "watch wait"):
+                    leader = await observer.next_leader()
+                yield leader
 
 
 class _Observer(Notifications):

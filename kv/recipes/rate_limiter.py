@@ -39,7 +39,7 @@ from raft_actors.errors import OperationError, ServiceUnavailable
 from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
-from raft_actors.kv.recipes.handle import NamedHandle
+from raft_actors.kv.recipes.handle import NamedHandle, spanned
 
 ASK_AGAIN_S: Final = 1.0
 """The longest pause of the first waiter, in seconds, so that it notices a change of the settings."""
@@ -390,6 +390,7 @@ class RateLimiter(_RateLimiter):
 
     @blocking
     @checked(timeout_s=WAIT)
+    @spanned("rate limit")
     async def take(self, count: int = 1, *, timeout_s: float | None = None) -> None:
         """Waits until `count` tokens are available, and takes them.
 

@@ -24,6 +24,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Literal, Self
 
 from raft_actors.common.checks import plain
@@ -86,6 +87,7 @@ class _Watch:
         self._calls = waiter.calls
         self._subscription = Subscription(waiter, encoded, math.inf, since=since, silence_s=silence_s)
         self._tracker = _ChangeTracker(waiter.calls.requests, self._subscription)
+        self._span = partial(waiter.calls.records.span, key=prefix, wait="watch wait")
         self._ready: deque[Change] = deque()
         """The changes that the reader has yet to take. Their values are still encoded."""
         self._initial_count: int | None = None
@@ -118,7 +120,8 @@ class _Watch:
 
     async def _read_first_state(self) -> None:
         if self._initial_count is None:
-            self._ready.extend(await self._tracker.begin())
+            with self._span("watch"):
+                self._ready.extend(await self._tracker.begin())
             self._initial_count = 0 if self._tracker.is_resumed else len(self._ready)
 
     async def _fetch(self) -> bool:
@@ -127,8 +130,10 @@ class _Watch:
             await self._read_first_state()
             if not self._subscription.is_open:
                 self._ready.clear()
-            while not self._ready:
-                self._ready.extend(await self._tracker.next())
+            if not self._ready:
+                with self._span("next"):
+                    while not self._ready:
+                        self._ready.extend(await self._tracker.next())
         except ClientClosed:
             if self._subscription.is_stopped:
                 return False

@@ -18,6 +18,7 @@ from itertools import count
 from typing import Final, TypeAlias
 
 from raft_actors.client.operation import OperationReport, Result
+from raft_actors.client.spans import NO_SPAN, Owner, RecordedSpan, Span, enclosing_id, recorded_tags
 from raft_actors.common.checks import checked, number, plain
 from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import ConfigError, OperationError
@@ -99,6 +100,11 @@ def _step_value(name: str, value: object) -> object:
     raise ConfigError(f"the step's parameter {name} cannot be recorded: pass a finite number, a bool or a str")
 
 
+def _name(text: str) -> str:
+    """Returns a plain str that a frame can hold."""
+    return text.encode(errors="replace").decode()
+
+
 def client_name() -> str:
     """Returns the name that identifies an unlabelled client in records and to a fault injector."""
     return f"client-{os.getpid()}"
@@ -114,6 +120,42 @@ class Records:
         self._prefix = self._runtime.rng.randbytes(6).hex()
         self._numbers: defaultdict[int, count[int]] = defaultdict(partial(count, 1))
         """Operation counters by pid, so that a fork counts separately. A gap in the numbers reveals missing rows."""
+        self._span_numbers = count(1)
+
+    def span(self, op: str, key: object = None, wait: str | None = None) -> Span:
+        """Returns the span of a call. `wait`: what the call waits for between its operations, one of `SPAN_WAITS`."""
+        if not self.recorder.enabled:
+            return NO_SPAN
+        return RecordedSpan(self.recorder, partial(self._begin_span, op, key, wait, None))
+
+    def marked_span(self, name: object, tags: Mapping[str, object]) -> Span:
+        """Returns the span of a user's own request. Raises `ConfigError` for a wrong name, recorded or not."""
+        if not (isinstance(name, str) and name):
+            raise ConfigError(f'a span cannot be named {name!r:.80}: pass a str for the kind of request, such as "job"')
+        if not self.recorder.enabled:
+            return NO_SPAN
+        return RecordedSpan(self.recorder, partial(self._begin_span, _name(name), None, None, tags))
+
+    def _begin_span(
+        self, op: str, key: object, wait: str | None, tags: Mapping[str, object] | None
+    ) -> tuple[Owner, Row]:
+        process = self._runtime.process_id()
+        parent_id, due_ns = enclosing_id(owner := (id(self.recorder), process)), _DUE_NS.get()
+        overdue_ns = None if due_ns is None or parent_id else max(0, self._runtime.now_ns() - due_ns)
+        t_invoke = self.recorder.now_ns()
+        return owner, {
+            "span_id": f"{self._prefix}-{process}-s{next(self._span_numbers)}",
+            "parent_id": parent_id,
+            "client": self.label or f"client-{process}",
+            "op": op,
+            "key": _name(key) if isinstance(key, str) else None,  # the call has yet to check its arguments
+            "marked": tags is not None,
+            "tags": recorded_tags(tags) if tags else None,
+            "wait": wait,
+            "status": "unknown",
+            "t_intended": None if overdue_ns is None else t_invoke - overdue_ns,
+            "t_invoke": t_invoke,
+        }
 
     def mark_step(self, parameters: Mapping[str, object]) -> AbstractContextManager[None]:
         """Returns a block that records when it begins and ends. Raises `ConfigError` at once for wrong parameters."""
@@ -166,6 +208,8 @@ class Records:
             "t_invoke": t_invoke,
             **asked(),
         }
+        if (span_id := enclosing_id((id(self.recorder), process))) is not None:
+            row["span_id"] = span_id
         return partial(self._ended, row, measure, now_ns, encoding_ns)
 
     def _ended(

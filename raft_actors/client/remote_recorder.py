@@ -46,6 +46,7 @@ from ray.exceptions import RayError
 from raft_actors.client.operation_rows import client_name
 from raft_actors.client.ray_servers import BEFORE_WRITE_AT_EXIT, call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
+from raft_actors.client.spans import record_unfinished
 from raft_actors.common.clock import Wakeup
 from raft_actors.common.process import StallGauge
 from raft_actors.common.system import boot_id
@@ -80,6 +81,8 @@ ANSWER_TIMEOUT_S: Final = 10.0
 """How long a new client waits for the recorder."""
 COMPARE_S: Final = 10.0
 """Seconds between two comparisons of this machine's clock with the recorder's. Any drift adds to the error bound."""
+SPAN_OPEN_NS: Final = 250_000_000
+"""A span that has been open this long gets a row without an end."""
 LABELS_MAX: Final = 5
 """A gap names this many of a process's clients, the newest ones."""
 ROWS_WAITING_MAX: Final = 50_000
@@ -87,10 +90,10 @@ ROWS_WAITING_MAX: Final = 50_000
 
 
 def _shows_work(frame: str, row: Row) -> bool:
-    """Whether the row's process is at work. Even an idle process polls, with reads and RPCs, and may stall."""
+    """Whether the row's process is at work. Even an idle process polls, with reads and RPCs, waits, and may stall."""
     if frame == "ops":
         return row.get("op") in WRITE_OPS
-    return frame != "rpcs" and row.get("kind") != STALL
+    return frame not in ("rpcs", "spans") and row.get("kind") != STALL
 
 
 class RowBatch(NamedTuple):
@@ -142,6 +145,7 @@ class RemoteRecorder:
         self._has_warned = False
         self._clock = clock
         self._fingerprinter = fingerprinter
+        self._takes_spans = hasattr(fingerprinter, "takes_spans")
         self._bound_ns = 0
         """The clock's error bound."""
         self._corrected_at_ns = INT64_MIN
@@ -238,6 +242,10 @@ class RemoteRecorder:
         return self._name
 
     def record(self, frame: str, row: Row) -> None:
+        if not self._takes_spans:  # the run's format, and its readers, know no spans
+            if frame == "spans":
+                return
+            row.pop("span_id", None)
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
         if row.get("t_intended") is not None:
             self._is_driver = True
@@ -282,6 +290,7 @@ class RemoteRecorder:
             is_waiting = has_unfinished_writes(self.group)  # first, because a write may end meanwhile
             has_worked, self._has_worked = self._has_worked, False
             announced_more, self._more_may_come = self._more_may_come, (is_waiting or has_worked) and not is_last
+            record_unfinished(self, 0 if is_last else SPAN_OPEN_NS)
             batch = self._take_batch()
             has_news = bool(batch.written or batch.dropped) or announced_more != batch.more_may_come
             if has_left_ray():

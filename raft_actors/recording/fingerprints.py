@@ -173,6 +173,8 @@ class Fingerprinter:
     _secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
     """The key of the hash. It stays in memory: with it, a reader of the run could confirm a guess."""
     _reads: _Reads = field(default_factory=_Reads, repr=False, compare=False)
+    takes_spans: bool = True
+    """Not set in the fingerprinter that a running store of release 3.1 sends, whose run has no spans."""
 
     @classmethod
     def repeatable(cls) -> Self:
@@ -188,6 +190,8 @@ class Fingerprinter:
                 self._add_new_bytes(row)
             self._replace_values(row)
             self._rename_keys(row)
+        elif frame == "spans" and row.get("key"):
+            row["key"] = self._renamed(row["key"])
         return row
 
     def _digest(self, key: str, body: bytes) -> str:

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 16
+RUN_FORMAT: Final = 17
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -49,6 +49,7 @@ STALL_MS_MIN: Final = 250
 STALLS_SINCE_FORMAT: Final = 14
 PARTS_SINCE_FORMAT: Final = 15
 """The first format with the frame `logs`, and with the columns of `ops` that `analysis.explain` needs."""
+SPANS_SINCE_FORMAT: Final = 17
 ABANDONED: Final = ("ClientClosed", "OperationError")
 """The `error` of an operation whose client was closed, and of one that was cancelled before it was sent."""
 SETUP_CLIENT: Final = "bench-setup"
@@ -242,6 +243,38 @@ OPS: Final = FrameSchema(
             "with `record_values`, the bytes of a read by key, in hex; of a value that has grown, only the new ones",
             since_format=16,
         ),
+        _text("span_id", "the innermost span around it; null if none", since_format=SPANS_SINCE_FORMAT),
+    ),
+)
+
+SPAN_WAITS: Final = ("lock wait", "barrier wait", "queue wait", "rate limit", "watch wait", "client queue")
+SPANS: Final = FrameSchema(
+    name="spans",
+    meaning="one row per call that waits or consists of several operations, and per block of `span`",
+    clock="t_invoke",
+    columns=(
+        _text("span_id", "unique within the run", required=True),
+        _text("parent_id", "the innermost span around it; null if none"),
+        Column("client", "who called", required=True),
+        Column("op", "the method, such as acquire or transact; or the name that was given to `span`", required=True),
+        Column("key", "the key or prefix, or the name of a lock, semaphore, barrier, queue or limiter"),
+        _flag("marked", "whether it is a block of `span`", required=True),
+        _details("tags", "the keyword arguments of `span` and `tag`"),
+        Column("wait", "what the call waits for between its operations", values=SPAN_WAITS),
+        Column("status", "how it ended", required=True, values=("ok", "not_done", "unknown")),
+        Column("error", "`code` or class name of the error it ended with"),
+        Column(
+            "verdict",
+            "it has returned without a permit, or without an item; or it has put an item with a delay",
+            values=("rejected", "empty", "delayed"),
+        ),
+        _time_or_null("t_intended", "of an outermost span, when it was due, as given to `due_at`"),
+        _time("t_invoke", "when it began"),
+        _time_or_null("t_return", "when it ended; null if it never did"),
+        _number("latency_ms", "as in `ops`", "ms"),
+        _count("attempts", "how often `transact` has run its function", "count"),
+        _time_or_null("t_conflict_start", "when `transact` began to lose time to other writers"),
+        _time_or_null("t_conflict_end", "when it ceased to"),
     ),
 )
 
@@ -401,7 +434,7 @@ COMMITS: Final = FrameSchema(
 )
 
 FRAMES: Final[Mapping[str, FrameSchema]] = {
-    frame.name: frame for frame in (OPS, RPCS, EVENTS, FAULTS, SAMPLES, LOGS, COMMITS, CALLS)
+    frame.name: frame for frame in (OPS, SPANS, RPCS, EVENTS, FAULTS, SAMPLES, LOGS, COMMITS, CALLS)
 }
 """Every frame of a run by its name, which is also the stem of its file."""
 

@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from raft_actors.client.redirection import this_thread
+from raft_actors.client.spans import record_unfinished
 from raft_actors.cluster.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RunError
@@ -30,6 +32,7 @@ from raft_actors.recording.recorder import Recorder, RowBuffer
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
 from raft_actors.simulation.observer import Observer, ProcessKind, ignore_outcome
+from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.world import World
 
@@ -106,6 +109,8 @@ class SimulationRecorder(Observer):
             return
         if frame == "ops":
             self.on_operation_end(row)
+        elif frame == "spans" and isinstance(task := this_thread.task, TaskProcess) and not task.is_alive:
+            row |= {"t_return": None, "status": "unknown", "error": None}  # a killed process unwinds only at the end
         self._buffer.offer(frame, self._fingerprinter.apply(frame, row))
         if self._buffer.row_count >= self._batch_rows_max:
             self._write()
@@ -158,7 +163,7 @@ class SimulationRecorder(Observer):
 
     def close(self, faults: Iterable[Row]) -> RunError | None:
         """Ends the run, with these rows of `faults`. Returns the failure to write it to its `record_dir`, if any."""
-        self._record_faults(faults)
+        self._record_open(faults)
         self._buffer.shut()
         self._end_ns = self.now_ns()
         if self.directory is None:
@@ -173,7 +178,7 @@ class SimulationRecorder(Observer):
         if self._closed_run is not None:
             return self._closed_run
         if self._end_ns is None:
-            self._record_faults(faults())
+            self._record_open(faults())
         self._write()
         if self._failure is not None:
             raise self._failure
@@ -184,8 +189,9 @@ class SimulationRecorder(Observer):
             self._delete_temporary_files()
         return run
 
-    def _record_faults(self, faults: Iterable[Row]) -> None:
-        """A fault may get several rows, of which `load_run` keeps the newest."""
+    def _record_open(self, faults: Iterable[Row]) -> None:
+        """A fault or a span may get several rows, of which `load_run` keeps the newest."""
+        record_unfinished(self)
         for row in faults:
             self.record("faults", row)
 

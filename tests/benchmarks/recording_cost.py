@@ -5,7 +5,7 @@
 `run_recording_cost` measures the CPU time that metrics and a recorded run add to a call of a durable counter, in the
 actor's process. One actor switches its observers on and off between short turns, because two processes differ by more
 than that cost. The actor calls itself, so that Ray's own cost does not hide the difference. A turn includes sending its
-rows.
+rows. It also measures a span, in its caller's thread.
 """
 
 from __future__ import annotations
@@ -14,19 +14,24 @@ import asyncio
 import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 import ray
 
 from raft_actors import kv
+from raft_actors.client.operation_rows import Records
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
+from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.shapes.callers import awaited_loop, blocking_loop
 from tests.benchmarks.stores import fresh_store
 
 BUDGET_US: Final = 100
+SPAN_US_MAX: Final = {"unrecorded": 1, "recorded": 10}
+SPANS_PER_TURN: Final = 5000
 RATIO_MAX: Final = 1.15
 """The most that faults and a recording may multiply the median of a lone call by."""
 START_TIMEOUT_S: Final = 300.0
@@ -76,8 +81,27 @@ def _measure(store: str, options: dict[str, Any], call_count: int, turns: int) -
     return rows
 
 
+def _span_us(records: Records) -> float:
+    began_s = time.thread_time()
+    for number in range(SPANS_PER_TURN):
+        with records.marked_span("job", {"id": number}):
+            pass
+    return 1e6 * (time.thread_time() - began_s) / SPANS_PER_TURN
+
+
+def span_costs(turns: int) -> list[Figure]:
+    """Needs no Ray."""
+    with tempfile.TemporaryDirectory() as runs, RunWriter(Path(runs, "run"), RunFacts(cluster_size=1)) as writer:
+        sides = Records(None, None), Records(writer, None)
+        rows = [list(map(_span_us, sides)) for _ in range(turns)]
+    return [
+        Figure(name=f"a span with a tag, {name}", value=median(values), unit="µs", at_most=at_most)
+        for (name, at_most), values in zip(SPAN_US_MAX.items(), zip(*rows, strict=True), strict=True)
+    ]
+
+
 def run_recording_cost(turns: int, say: Callable[[str], None]) -> list[Figure]:
-    figures = []
+    figures = span_costs(turns)
     with tempfile.TemporaryDirectory() as runs, fresh_store("recording", members=1, record_dir=runs) as store:
         for shape, (options, call_count) in SHAPES.items():
             say(f"{shape}: {turns} turns")

@@ -25,7 +25,7 @@ def _open() -> str:
 
 
 class Rows:
-    """A recorder that keeps its rows in a list, in the form of a run with `record_values`."""
+    """A recorder that keeps its rows in a list, except spans, in the form of a run with `record_values`."""
 
     enabled = True
 
@@ -43,4 +43,5 @@ class Rows:
     def record(self, frame: str, row: Row) -> None:
         self._fingerprinter.apply(frame, row)
         assert columns_of(FRAMES[frame], [row])
-        self.rows.append(row)
+        if frame != "spans":
+            self.rows.append(row)

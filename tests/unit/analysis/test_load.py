@@ -45,6 +45,8 @@ ROWS: dict[str, list[Row]] = {
          "latency_ms": 7.5, "error": "NoQuorum"},
         {"op_id": 3, "client": "c2", "op": "put", "status": "unknown", "t_invoke": 25, "t_return": None},
     ],
+    "spans": [{"span_id": "s1", "client": "c1", "op": "job", "marked": True, "status": "ok", "t_invoke": 1,
+               "tags": {"id": 17}}],
     "events": [
         {"time": 5, "member": 0, "kind": "leader", "details": {"term": 1, "why": "elected"}},
         {"time": 6, "kind": "state"},
@@ -75,7 +77,10 @@ def frames_of(run: Run) -> dict[str, pd.DataFrame]:
 def assert_dtypes(run: Run) -> None:
     for name, frame in FRAMES.items():
         loaded = getattr(run, name)
-        assert list(loaded.columns) == [*frame.column_names, *(["fault"] if frame.name in ("ops", "rpcs") else [])]
+        assert list(loaded.columns) == [
+            *frame.column_names,
+            *(["fault"] if frame.name in ("ops", "spans", "rpcs") else []),
+        ]
         for column in frame.columns:
             expected = "string" if column.kind is ColumnType.DETAILS else column.kind.value
             assert str(loaded[column.name].dtype) == ("Int64" if column.is_member else expected), (name, column.name)
@@ -168,7 +173,7 @@ def test_a_notebook_shows_a_small_table(tmp_path: Path) -> None:
     shown = load_run(write(tmp_path / "<run>"))._repr_html_()
     assert "&lt;run&gt;: 3 members" in shown
     assert re.findall(r"<td>(\w+)</td>\s*<td>(\d+)</td>", shown) == [
-        *(("ops", "3"), ("events", "2"), ("faults", "1"), ("samples", "1"), ("rpcs", "1")),
+        *(("ops", "3"), ("spans", "1"), ("events", "2"), ("faults", "1"), ("samples", "1"), ("rpcs", "1")),
         ("logs", "1"),
         ("calls", "1"),
         ("commits", "1"),
@@ -370,10 +375,10 @@ class TestParquetFiles:
             assert ops.loc[2].equals(ops.loc[0])
 
     def test_a_run_that_release_2_3_has_closed_loads_like_its_rows(self, tmp_path: Path) -> None:
-        """That release wrote `ROWS`, without `logs`. Its files have categorical columns, and lack the later ones."""
+        """That release wrote `ROWS`, without `logs` and `spans`. Its files have categorical columns, and fewer."""
         with ZipFile(ROOT / "tests/support/analysis/run-closed-by-2.3.0.zip") as archive:
             archive.extractall(tmp_path / "old")
-        old, new = load_run(tmp_path / "old"), load_run(write(tmp_path / "new", ROWS | {"logs": []}))
+        old, new = load_run(tmp_path / "old"), load_run(write(tmp_path / "new", ROWS | {"logs": [], "spans": []}))
         assert (old.meta["versions"]["raft_actors"], old.meta["complete"]) == ("2.3.0", True)
         for name, frame in frames_of(old).items():
             pd.testing.assert_frame_equal(frame.drop(columns="time"), getattr(new, name).drop(columns="time"))

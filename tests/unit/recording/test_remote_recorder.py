@@ -5,6 +5,7 @@ Every row must arrive or be counted as dropped, even just before a process exits
 
 from __future__ import annotations
 
+import json
 import pickle
 import queue
 import subprocess
@@ -23,6 +24,7 @@ from ray.exceptions import ActorDiedError, GetTimeoutError, OutOfMemoryError
 from raft_actors import analysis
 from raft_actors.client import remote_recorder
 from raft_actors.client.discovery import recorder_of
+from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
@@ -62,6 +64,32 @@ sys.exit(3)
 def test_a_process_that_ends_sends_its_last_rows() -> None:
     ended = subprocess.run([sys.executable, "-c", LAST_ROWS], capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, ended.stdout) == (3, "xxxxx"), ended.stderr
+
+
+@pytest.mark.parametrize("is_of_release_3_1", [False, True])
+def test_an_open_span_is_sent_with_its_newest_tags_and_announces_no_write(
+    is_of_release_3_1: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A store of release 3.1 that is still running writes a format without spans."""
+    sent: list[remote_recorder.RowBatch] = []
+    monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
+    monkeypatch.setattr(RemoteRecorder, "_append", lambda _, batch: sent.append(batch))
+    monkeypatch.setattr(remote_recorder, "has_left_ray", lambda: False)
+    monkeypatch.setattr(remote_recorder, "SPAN_OPEN_NS", 1)
+    fingerprinter = Fingerprinter()
+    if is_of_release_3_1:
+        object.__delattr__(fingerprinter, "takes_spans")
+    rows = RemoteRecorder("g", None, RunClock.start(), fingerprinter)
+    with Records(rows, None).marked_span("job", {}) as span:
+        rows._send(is_last=False)
+        rows._send(is_last=False)
+        span.tag(id=17)
+        rows._send(is_last=False)
+    rows.close()
+    lines = [json.loads(each.data) for batch in sent for _, each in batch.written]
+    expected = [(None, False), ([{"id": 17}], False), ([{"id": 17}], True)]
+    assert [(each.get("tags"), "t_return" in each) for each in lines] == ([] if is_of_release_3_1 else expected)
+    assert not any(batch.more_may_come for batch in sent)
 
 
 def test_a_correction_never_sets_the_time_of_rows_back(monkeypatch: pytest.MonkeyPatch) -> None:

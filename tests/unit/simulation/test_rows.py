@@ -203,9 +203,11 @@ def test_a_commit_is_true_only_if_its_conditions_held() -> None:
         assert [bool(store.commit(compare=kv.version_of("k") == 0, then={"k": 1})) for _ in range(2)] == [True, False]
 
 
-def test_the_report_says_that_a_wait_for_a_lock_is_several_rows() -> None:
+def test_the_report_of_a_run_without_spans_says_that_a_wait_for_a_lock_is_several_rows() -> None:
     with simulate() as sim, sim.connect().lock("x"):
         pass
+    assert was_anything_slow(sim.run)[0].tone == "good"
+    sim.run.meta["format"] = 16
     headline, *facts = was_anything_slow(sim.run)
     assert (headline.tone, "are single requests" in facts[-1].text) == ("open", True)
 

@@ -47,7 +47,7 @@ class LossyServers(FakeServers):
 
 
 class Rows:
-    """A recorder that keeps what it gets."""
+    """A recorder that keeps the operations."""
 
     enabled = True
 
@@ -60,7 +60,8 @@ class Rows:
     def flush(self) -> None: ...
 
     def record(self, frame: str, row: dict[str, Any]) -> None:
-        self.rows.append({"key": None, **Fingerprinter(reveals_values=True).apply(frame, row)})
+        if frame == "ops":
+            self.rows.append({"key": None, **Fingerprinter(reveals_values=True).apply(frame, row)})
 
 
 def change(store: kv.Client, t: kv.Transaction, rng: random.Random, value: str) -> None:

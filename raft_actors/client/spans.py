@@ -1,0 +1,143 @@
+"""Logs each *span* as one table row (table `spans` in recording/schema.py), if the group is recorded.
+
+A span is a call that waits or consists of several operations, or a request that the user has marked with `span`. The
+spans around a thread or task are in a context variable, and each operation and span records the innermost one.
+
+A span gets its row when it ends. One that stays open also gets a row without an end (`record_unfinished`), because its
+caller may be killed, or wait forever. Recording takes no lock, waits for nothing, and draws no random number.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from typing import Final, Self, TypeAlias
+
+from raft_actors.common.checks import plain
+from raft_actors.errors import OperationError
+from raft_actors.recording.recorder import Recorder
+from raft_actors.recording.schema import INT64_MAX, INT64_MIN, Row
+
+TAG_CHARACTERS_MAX: Final = 200
+
+Owner: TypeAlias = tuple[int, int]
+"""The `id` of a recorder, and a process. Forks and simulated processes inherit a context, but must not join its spans.
+"""
+_AROUND: Final[ContextVar[tuple[tuple[Owner, Row], ...]]] = ContextVar("spans", default=())
+"""The spans around this thread or task, innermost last. Some may have ended: a task can outlive its creator's span."""
+_unreported: Final[dict[int, tuple[int, Row]]] = {}
+"""The open spans whose present tags are in no row yet: by the `id` of the row, that of its recorder and the row."""
+os.register_at_fork(after_in_child=_unreported.clear)
+
+
+class Span:
+    """A `with` block that a recorded run shows as one row of `run.spans`. `store.span` returns it."""
+
+    __slots__ = ()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        pass
+
+    def tag(self, **tags: object) -> None:
+        """Adds tags that were not known at the start, such as the id of a claimed job. Call it inside the block."""
+
+    def _note(self, **columns: object) -> None:
+        """Sets columns of the row."""
+
+    def _note_conflict(self) -> None:
+        """Notes that all the time so far was lost to other writers, and the time until `t_conflict_end` is noted."""
+
+    def _suspend(self) -> None:
+        """Keeps operations out of the span until `_resume`. A generator shares its context with its consumer."""
+
+    def _resume(self) -> None:
+        """Undoes `_suspend`."""
+
+
+NO_SPAN: Final = Span()
+"""Stands for every span of a client that is not recorded."""
+
+
+class RecordedSpan(Span):
+    """`begin` returns the owner and the first columns of a row."""
+
+    __slots__ = ("_begin", "_entered", "_recorder")
+
+    def __init__(self, recorder: Recorder, begin: Callable[[], tuple[Owner, Row]]) -> None:
+        self._recorder = recorder
+        self._begin = begin
+        self._entered: list[tuple[Owner, Row]] = []
+
+    def __enter__(self) -> Self:
+        self._entered.append(entered := self._begin())
+        _unreported[id(entered[1])] = id(self._recorder), entered[1]
+        self._resume()
+        return self
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        _, row = self._entered.pop()
+        _unreported.pop(id(row), None)
+        row["t_return"] = max(self._recorder.now_ns(), row["t_invoke"])  # the clock may have been corrected
+        if failure is None or isinstance(failure, GeneratorExit):
+            row["status"] = "ok"
+        elif isinstance(failure, OperationError):
+            # In a user's block, the writes before the failed one may have taken effect.
+            row["status"], row["error"] = "unknown" if row["marked"] else failure.outcome, failure.code
+        else:
+            row["error"] = type(failure).__name__  # never the message, which may show a value
+        self._recorder.record("spans", row)
+
+    def tag(self, **tags: object) -> None:
+        if self._entered:
+            _, row = self._entered[-1]
+            row["tags"] = (row["tags"] or {}) | recorded_tags(tags)
+            _unreported[id(row)] = id(self._recorder), row
+
+    def _note(self, **columns: object) -> None:
+        self._entered[-1][1].update(columns)
+
+    def _note_conflict(self) -> None:
+        self._note(t_conflict_start=self._entered[-1][1]["t_invoke"], t_conflict_end=None)
+
+    def _suspend(self) -> None:
+        _AROUND.set(tuple(each for each in _AROUND.get() if each is not self._entered[-1]))
+
+    def _resume(self) -> None:
+        _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], self._entered[-1]))
+
+
+def enclosing_id(owner: Owner) -> str | None:
+    """Returns the id of the innermost open span of this run and process."""
+    for its_owner, row in reversed(_AROUND.get()):
+        if its_owner == owner and "t_return" not in row:
+            return str(row["span_id"])
+    return None
+
+
+def record_unfinished(recorder: Recorder, open_ns_min: int = 0) -> None:
+    """Records a row without an end for each span that has been open this long, once. `load_run` keeps a span's newest
+    row."""
+    for key, (recorder_id, row) in _unreported.copy().items():
+        if recorder_id == id(recorder) and (not open_ns_min or recorder.now_ns() - row["t_invoke"] >= open_ns_min):
+            _unreported.pop(key, None)
+            recorder.record("spans", row | {"t_return": None, "status": "unknown"})  # it may be ending right now
+
+
+def recorded_tags(tags: Mapping[str, object]) -> dict[str, object]:
+    """Keeps the scalars, and of any other value only the type: its `repr` may show a secret. Never raises."""
+    recorded: dict[str, object] = {}
+    for name, given in tags.items():
+        value = plain(given)
+        if isinstance(value, str):
+            value = value[:TAG_CHARACTERS_MAX]
+        elif isinstance(value, int):
+            value = value if INT64_MIN <= value <= 2 * INT64_MAX + 1 else "<int>"
+        elif value is not None and not (isinstance(value, float) and math.isfinite(value)):
+            value = f"<{type(value).__name__}>"
+        recorded[name] = value
+    return recorded
