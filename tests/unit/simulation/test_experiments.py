@@ -160,7 +160,7 @@ class TestOutagesShow:
         named = table["outage"].iloc[1]
         assert re.fullmatch(r"run other had an outage of [\d.]+ m?s at 5.\d s, after “kill leader”", named)
         assert analysis.compare(other.ops, one.ops)["outage"].iloc[1].startswith("run one had an outage")
-        assert analysis.compare(other, other)["verdict"].iloc[1] == "cannot tell"
+        assert analysis.compare(other, other)["verdict"].iloc[1] == "too short", "one burst bounds no tail"
         assert named in CliRunner().invoke(raft_analysis, ["compare", str(one.path), str(other.path)]).stdout
         analysis.write_comparison(one, other, tmp_path / "page.html")
         assert named in (tmp_path / "page.html").read_text()
