@@ -79,15 +79,12 @@ nav:
           - guide/state-machine.md
           - guide/ruaft.md
       - Operations:
-          - operations/index.md
-          - operations/deploying.md
-          - operations/autoscaling.md
+          - operations/deploy.md
           - operations/kubernetes.md
+          - operations/members.md
           - operations/security.md
           - operations/monitoring.md
           - operations/upgrade.md
-          - operations/membership.md
-          - operations/full-disks.md
           - operations/troubleshooting.md
       - Archives and recovery:
           - operations/recovery.md
@@ -96,7 +93,6 @@ nav:
           - operations/backup.md
           - operations/shell.md
           - operations/restore-drill.md
-          - operations/replace-a-member.md
           - operations/replace-the-head.md
           - operations/recover-from-a-lost-majority.md
           - operations/restore-to-a-point-in-time.md
@@ -118,12 +114,7 @@ nav:
               - reference/locks.md
               - reference/queues.md
           - Operations in detail:
-              - reference/deployment.md
-              - reference/membership.md
-              - reference/member-states.md
-              - reference/metrics.md
               - reference/load-formats.md
-              - reference/security.md
       - Python API:
           - reference/api/store.md
           - reference/api/client.md

@@ -3,7 +3,18 @@
 A missing feature then fails the start with a clear error, instead of crashing a member later.
 
 A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel rejects others,
-and a FIPS build lacks hashes. docs/reference/deployment.md lists every such call, with its check or its fallback.
+and a FIPS build lacks hashes. Without one of `_NEEDS`, a new store is rejected, and an existing member fails. A new
+store is also rejected if the data's file system lacks `flock`, `fdatasync`, `fsync` of a directory, hard links or
+`fstatvfs` (storage/inspection.py). The other calls have a fallback:
+
+    without                       the result
+    CLOCK_BOOTTIME                A lease's holder uses the monotonic clock, which stands still in a suspended machine;
+                                  `fence=` still protects its writes. Members answer lease reads by the read index.
+    O_TMPFILE, posix_fallocate    A member holds no reserve, so a program that fills its disk can end its process.
+    prlimit                       The fault injector rejects `fail_disk`.
+    sched_getaffinity             All cores are counted.
+    malloc_trim                   Freed memory stays with the process.
+    the boot id, the mounts       A warning may be missing.
 """
 
 from __future__ import annotations

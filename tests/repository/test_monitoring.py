@@ -17,7 +17,7 @@ from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, COLL
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
-PAGE = MONITORING.parent / "reference" / "metrics.md"
+PAGE = MONITORING.parent / "operations" / "monitoring.md"
 
 
 def expressions() -> list[str]:

@@ -1,4 +1,4 @@
-"""The guarantees of docs/reference/security.md that span several packages.
+"""The guarantees of SECURITY.md that span several packages.
 
 A group's name cannot escape its directory, servers never unpickle a value, a client writes no durable state, errors
 contain no keys or values, and only Ray connects the nodes.
