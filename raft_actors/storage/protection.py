@@ -7,7 +7,7 @@ or share data, and Ray's session folder are rejected unless `allow_unsafe_data_d
 
 Well-meaning programs widen permissions: `chmod -R g+rwX`, or Kubernetes, which does so to a whole volume at each start
 of a pod with an `fsGroup`. Other users may then have changed the files, and no checksum detects that
-(docs/reference/security.md). Rejecting the directory would not detect it either, and would only force a manual chmod
+(docs/operations/security.md). Rejecting the directory would not detect it either, and would only force a manual chmod
 at each start. So widened permissions are restricted again.
 """
 
@@ -267,7 +267,7 @@ def close_to_others(files: Files, directory: int, path: str) -> None:
             files.change_mode(descriptor, FILE_MODE)
     LOG.warning(
         "data directory %s was open to other users (mode %o, and %s open files in it) and is closed again; "
-        "docs/reference/security.md says when not to trust what they may have written",
+        "docs/operations/security.md says when not to trust what they may have written",
         path,
         old_mode,
         len(too_open),

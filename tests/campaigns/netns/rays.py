@@ -28,7 +28,7 @@ ENVIRONMENT: Final = {
 }
 """The environment of all processes on the hosts.
 
-Nobody else is in this network, so no token is needed; the others are what docs/operations/deploying.md recommends for
+Nobody else is in this network, so no token is needed; the others are what docs/operations/deploy.md recommends for
 several hosts.
 """
 
