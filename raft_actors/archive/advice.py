@@ -109,6 +109,14 @@ _CAUSES: Final = (
         ),
         words="InvalidContentType,",
     ),
+    _Cause(
+        Advice(BucketUnreachable, "the request did not arrive intact, so check the network and any proxy"),
+        codes=r"RequestTimeout|IncompleteBody|BadDigest|\w+Mismatch",
+    ),
+    _Cause(
+        Advice(BucketError, "the server rejects the request, so look up that code in the provider's manual"),
+        statuses=(400,),
+    ),
 )
 """The first matching cause is used, so the specific causes of a 403 come before the general one."""
 _OTHERWISE: Final = Advice(

@@ -9,9 +9,12 @@ instead of suspending, so `complete` can run a coroutine that uses a real bucket
 from __future__ import annotations
 
 from collections.abc import Coroutine, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
+
+REQUESTS_AT_ONCE: Final = 32
+"""A cloud bucket reads or deletes this many objects in the time of one request. A restore may read 10,000."""
 
 
 class Listed(NamedTuple):

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from obstore import open_writer
 from obstore.exceptions import AlreadyExistsError
@@ -21,8 +21,12 @@ from obstore.store import AzureStore, GCSStore, S3Store
 
 from raft_actors.archive.advice import Advice, advice_for
 from raft_actors.archive.bucket import Listed
+from raft_actors.archive.layout import PROBES
 from raft_actors.archive.location import Location
-from raft_actors.errors import BucketError, BucketForbidden, UnsupportedEnvironment
+from raft_actors.errors import BucketError, BucketForbidden, BucketUnreachable, UnsupportedEnvironment
+
+if TYPE_CHECKING:
+    from obstore import GetResult, ObjectMeta
 
 T = TypeVar("T")
 
@@ -30,6 +34,10 @@ RETRIES: Final = 3
 """Retries of a request after a broken connection or a busy server. The caller handles longer outages."""
 RETRY_SHARE: Final = 4
 """No retry begins after a quarter of the call's timeout has passed."""
+CHANGE_EVERY_S: Final = 1.0
+"""Google allows one write or delete a second for each name, and answers 429 to more. obstore's retries come sooner."""
+PAGE_OBJECTS: Final = 1000
+"""The objects in a full page of a listing, on S3 and on Google."""
 
 _STORES: Final[dict[str, Callable[..., S3Store | GCSStore | AzureStore]]] = {
     "s3": S3Store,
@@ -51,6 +59,12 @@ _ASKS_FOR_CREDENTIALS: Final = re.compile(
 
 The only S3 URL that obstore redacts is that of the service that issues credentials for roles.
 """
+_ASKS_THE_MACHINE: Final = re.compile(
+    r"/latest/(api/token|meta-data/)|/computeMetadata/|\?api-version=[\d-]+&resource="
+)
+"""Recognizes a request to the metadata service, which obstore tries if the environment names no credentials."""
+_BUSY: Final = ("Throttling", "ThrottlingException", "RequestLimitExceeded", "IDPCommunicationError")
+"""Temporary failures that the service for Amazon's roles reports with the status 400."""
 
 _first_process: Final = os.getpid()
 """The process that imported this file. Any other process that runs this code is a fork."""
@@ -65,6 +79,8 @@ class _Failure(NamedTuple):
     """The server's name for the error, such as NoSuchKey; empty if it gave none."""
     of_credentials: bool
     """The request that failed was one for credentials."""
+    is_outage: bool
+    """The service is busy, has failed or is silent. Silence of the metadata service only means that there is none."""
     wrong_region: bool
     lacks_bucket: bool
     was_interrupted: bool
@@ -77,11 +93,13 @@ class _Failure(NamedTuple):
         request = text.partition("status code: ")[0]
         status = int(found[1]) if (found := re.search(r"(?:status |\()code: (\d{3})\b", text)) else None
         code = found[1] if (found := _CODE.search(text)) else ""
+        is_silent = "HTTP error" in request and not _ASKS_THE_MACHINE.search(request)
         return cls(
             kind=type(failure),
             status=status,
             code=code,
             of_credentials=bool(_ASKS_FOR_CREDENTIALS.search(request)),
+            is_outage=is_silent if status is None else status >= 500 or status in (408, 429) or code in _BUSY,
             wrong_region="configured region" in request or "<Code>AuthorizationHeaderMalformed<" in text,
             lacks_bucket=code in _NO_BUCKET or "container does not exist" in text,
             was_interrupted=status is None and "kind: Interrupted" in text,
@@ -108,9 +126,10 @@ class Cloud:
 
     def __init__(self, location: Location, timeout_s: float) -> None:
         self.uri = location.uri
-        self._scheme = location.scheme
+        self.deletes_singly = location.scheme != "s3"  # elsewhere a missing object would abort the rest of a batch
         self._retry_s = timeout_s / RETRY_SHARE
-        self._endpoint = location.options.get("endpoint")
+        endpoint = location.options.get("endpoint")
+        self._where = f"{self.uri} at {endpoint}" if endpoint else self.uri
         store = _attempt(partial(_store, location, timeout_s))
         if isinstance(store, _Failure):
             account = "AZURE_STORAGE_ACCOUNT_NAME and " if location.scheme == "az" else ""
@@ -127,7 +146,9 @@ class Cloud:
         raise self._named(result, "write")
 
     def put(self, name: str, data: bytes) -> None:
-        self._request("write", partial(self._store.put, name, data, use_multipart=False))
+        result = self._repeated(partial(self._store.put, name, data, use_multipart=False))
+        if isinstance(result, _Failure):
+            raise self._named(result, "write")
 
     def begin_upload(self, name: str, part_bytes: int) -> UploadInParts:
         begin = partial(open_writer, self._store, name, buffer_size=part_bytes, max_concurrency=2)
@@ -138,11 +159,11 @@ class Cloud:
         )
 
     def get(self, name: str) -> bytes | None:
-        return self._unless_absent(lambda: bytes(self._store.get(name).bytes()))
+        return self._unless_absent(name, lambda found: bytes(found.bytes()))
 
     def version(self, name: str) -> ObjectVersion | None:
         # A GET whose body is not read: the response to a HEAD does not say whether the object or the bucket is missing.
-        found = self._unless_absent(lambda: self._store.get(name).meta)
+        found = self._unless_absent(name, lambda found: found.meta)
         return None if found is None else ObjectVersion(found["size"], found["e_tag"])
 
     def get_range(self, name: str, version: ObjectVersion, start: int, end: int) -> bytes:
@@ -150,35 +171,61 @@ class Cloud:
         return self._request("read", lambda: bytes(self._store.get(name, options=options).bytes()))
 
     def list(self, folder: str, start_after: str) -> Sequence[Listed]:
-        result = self._request("list", lambda: self._store.list(folder or None, offset=start_after or None).collect())
+        more = self._list_after(folder, start_after)
+        result = {each["path"]: each for each in more}
+        # obstore takes any web page with the status 200, such as a proxy's, for an empty last page. So a listing that
+        # may have ended that way is continued, once the bucket itself has answered.
+        while len(more) % PAGE_OBJECTS == 0:
+            self._require_a_bucket()
+            if not (more := self._list_after(folder, max(result, default=start_after))):
+                break
+            result |= {each["path"]: each for each in more}
         # Web consoles represent a folder by an empty object, which obstore lists without its trailing slash.
-        folders = {"", folder} | {each["path"].rpartition("/")[0] for each in result}
+        folders = {"", folder} | {name.rpartition("/")[0] for name in result}
         return [
             Listed(each["path"], each["size"], each["last_modified"].timestamp())
-            for each in result
+            for each in result.values()
             if each["size"] or each["path"] not in folders
         ]
 
     def delete(self, names: Sequence[str]) -> None:
-        # Except on S3, deleting a missing object is an error that would abort the rest of the batch.
-        batches = [[*names]] if self._scheme == "s3" else [[name] for name in names]
+        batches = [[name] for name in names] if self.deletes_singly else [[*names]]
         for batch in batches:
             result = self._repeated(partial(self._store.delete, batch))
             if isinstance(result, _Failure):
-                is_absent = self._scheme != "s3" and result.kind is FileNotFoundError and not result.lacks_bucket
+                is_absent = self.deletes_singly and result.kind is FileNotFoundError and not result.lacks_bucket
                 if not is_absent:
                     raise self._named(result, "delete")
 
-    def _repeated(self, call: Callable[[], T]) -> T | _Failure:
-        """Retries a create or a delete whose connection broke.
+    def _list_after(self, folder: str, name: str) -> Sequence[ObjectMeta]:
+        return self._request("list", lambda: self._store.list(folder or None, offset=name or None).collect())
 
-        obstore does not retry these, because the first request may have taken effect. Callers of a `Bucket` allow for
-        that. The retry is needed because MinIO closes the connection after each 412 without notice.
+    def _require_a_bucket(self) -> None:
+        """Reads a name that does not exist. A bucket answers with an error code, and a web page cannot pass for one."""
+        result = _attempt(partial(self._store.get, f"{PROBES}/absent-{os.urandom(8).hex()}"))
+        if not isinstance(result, _Failure):
+            raise self._not_a_bucket()
+        if result.code not in (*_NO_OBJECT, "AccessDenied"):  # a policy may hide which objects exist
+            raise self._named(result, "list")
+
+    def _not_a_bucket(self) -> BucketError:
+        return BucketUnreachable(
+            f"{self._where} answers with a web page, not as a bucket: check the endpoint, and any proxy on the way"
+        )
+
+    def _repeated(self, call: Callable[[], T]) -> T | _Failure:
+        """Retries a write or a delete whose connection broke, or that came too soon after the name's last change.
+
+        obstore does not retry the first kind, because the request may have taken effect. Callers of a `Bucket` allow
+        for that. The retry is needed because MinIO closes the connection after each 412 without notice.
         """
         until_s, result = time.monotonic() + self._retry_s, _attempt(call)
         for _ in range(RETRIES):
             if isinstance(result, _Failure) and result.was_interrupted and time.monotonic() < until_s:
                 result = _attempt(call)
+        if isinstance(result, _Failure) and result.status == 429 and time.monotonic() < until_s:
+            time.sleep(CHANGE_EVERY_S)
+            result = _attempt(call)
         return result
 
     def _request(self, action: str, call: Callable[[], T]) -> T:
@@ -187,20 +234,27 @@ class Cloud:
             raise self._named(result, action)
         return result
 
-    def _unless_absent(self, read: Callable[[], T]) -> T | None:
-        """Returns the result of `read`, or None if the server confirms that the object does not exist."""
-        result = _attempt(read)
+    def _unless_absent(self, name: str, read: Callable[[GetResult], T]) -> T | None:
+        """Returns what `read` takes from the object, or None if the server confirms that the object does not exist."""
+        result = _attempt(partial(self._store.get, name))
         if not isinstance(result, _Failure):
-            return result
+            if result.attributes.get("Content-Type", "").startswith("text/html"):
+                raise self._not_a_bucket()
+            return self._request("read", partial(read, result))
         if result.code in _NO_OBJECT:  # FileNotFoundError alone may mean a missing bucket, or any web server's 404
             return None
         raise self._named(result, "read")
 
     def _named(self, failure: _Failure, action: str) -> BucketError:
         """Returns our own error for a failure, with advice for the operator."""
-        where = f"{self.uri} at {self._endpoint}" if self._endpoint else self.uri
+        where = self._where
         answer = f"{failure.status or ''} {failure.code}".strip() or "no usable answer"
         failed = f"cannot {action} {where} ({answer})"
+        if failure.of_credentials and failure.is_outage:
+            return BucketUnreachable(
+                f"the service that gives this node its credentials for {where} is unavailable ({answer}): try again "
+                "later, or check that service and the network"
+            )
         if failure.of_credentials:
             return BucketForbidden(f"this node got no credentials for {where}: set them in its environment or its role")
         if failure.wrong_region:
@@ -212,6 +266,8 @@ def _store(location: Location, timeout_s: float) -> S3Store | GCSStore | AzureSt
     config: dict[str, Any] = dict(location.options)
     if "endpoint" in config:
         config[_ENDPOINT_KEYS[location.scheme]] = config.pop("endpoint").rstrip("/")
+    if location.scheme == "s3":  # a bucket with Object Lock rejects an upload without a checksum
+        config["checksum_algorithm"] = os.environ.get("AWS_CHECKSUM_ALGORITHM") or "sha256"
     timeout = timedelta(seconds=timeout_s)
     return _STORES[location.scheme](
         location.bucket,

@@ -40,6 +40,8 @@ _NO_LINKS: Final = (errno.EPERM, errno.ENOTSUP, errno.ENOSYS)
 class Folder:
     """The blocking calls of a folder bucket. As in a data directory, only the Unix owner can access the files."""
 
+    deletes_singly = False
+
     def __init__(self, path: str, *, must_exist: bool, is_read_only: bool = False) -> None:
         self.uri = expanded_path(path)
         if "$" in self.uri or not os.path.isabs(self.uri):

@@ -52,7 +52,7 @@ class ArchiveLimits:
     full_survey_every_s: float = 3600.0
     """How often the uploader lists all objects, to find late uploads of earlier owners. Flushes wait meanwhile."""
     deletes_max: int = 200
-    """The maximum number of objects in one delete request, so that a clean-up never delays a flush for long."""
+    """The maximum number of objects in one call of `delete`. A clean-up takes only as many as fit in one round trip."""
 
     heartbeat_every_s: float = 8.0
     """How often the owner writes a heartbeat and checks for a successor. With the calls' latency, about every 10 s."""

@@ -73,7 +73,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import (
@@ -151,10 +151,15 @@ async def next_floor_us(bucket: Bucket, listing: Listing, number: int, now_us: i
     return now_us
 
 
-async def check_owner(bucket: Bucket, record: RecordName) -> int | None:
-    """Checks for a successor with one short listing (step A2).
+class OwnerCheck(NamedTuple):
+    successor: int | None
+    """The number of a higher owner, or None if the generation still owns the archive."""
+    revision: int = 0
+    """The revision of the latest change of the settings by a generation that is still the owner, or 0."""
 
-    Returns the number of a higher owner, or None if the generation of `record` still owns the archive.
+
+async def check_owner(bucket: Bucket, record: RecordName) -> OwnerCheck:
+    """Checks for a successor to the generation of `record`, with one short listing (step A2).
 
     Raises `BucketError`, or `ArchiveDamaged` if the generation's record is missing. In that case the path may have been
     emptied and reused, so the absence of a higher marker proves nothing.
@@ -162,7 +167,7 @@ async def check_owner(bucket: Bucket, record: RecordName) -> int | None:
     number = record.generation.number
     listing = Listing(await bucket.list(OWNERS, start_after=str(OwnerMarkerName(number))))
     if listing.highest_owner > number:
-        return listing.highest_owner
+        return OwnerCheck(listing.highest_owner)
     if record not in listing:
         raise ArchiveDamaged(
             f"the archive at {bucket.uri} has lost {record}, the record of the running store: make sure that no "
@@ -170,20 +175,14 @@ async def check_owner(bucket: Bucket, record: RecordName) -> int | None:
             name=str(record),
             point=None,
         )
-    return None
+    change = listing.last_change(record.generation)
+    return OwnerCheck(None, 0 if change is None else change.revision)
 
 
 async def cluster_of(bucket: Bucket, generation: Generation) -> bytes | None:
     """Returns the cluster that the generation's record names; None if there is no record yet. Raises `BucketError`."""
     listing = Listing(await bucket.list(OWNERS, start_after=str(OwnerMarkerName(generation.number))))
     return next((name.cluster_id for name in listing.records if name.generation == generation), None)
-
-
-async def settings_revision(bucket: Bucket, generation: Generation) -> int:
-    """Returns the revision of the generation's latest change of the settings, or 0. Raises `BucketError`."""
-    listing = Listing(await bucket.list(OWNERS, start_after=str(OwnerMarkerName(generation.number))))
-    change = listing.last_change(generation)
-    return 0 if change is None else change.revision
 
 
 async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOptions) -> RecordName | None:
@@ -242,7 +241,7 @@ class Ownership:
         assert self._record in (None, name), "a generation belongs to one cluster: another needs a new owner number"
         self._record = name
         await self._bucket.create(str(name), encode_record(name, record))
-        if (successor := await check_owner(self._bucket, name)) is not None:
+        if (successor := (await check_owner(self._bucket, name)).successor) is not None:
             raise path_owned(self._bucket.uri, await read_owner(self._bucket, successor))
 
     async def _write_heartbeat(self, *, ended: bool) -> None:

@@ -18,8 +18,8 @@ from typing import Final
 import xxhash
 
 from raft_actors.archive.bucket import Bucket, Listed
-from raft_actors.archive.layout import PROBES
-from raft_actors.errors import BucketError, BucketUnsupported
+from raft_actors.archive.layout import GENERATIONS, PROBES, Listing
+from raft_actors.errors import BucketError, BucketUnreachable, BucketUnsupported
 
 ABANDONED_AFTER_S: Final = 3600.0
 """A probe of this age was left by a start that was killed."""
@@ -49,17 +49,13 @@ async def answer_probe(bucket: Bucket, probe_id: str, node: str) -> None:
                 f"{bucket.uri} lacks a test object that another node has just written there: {_SHARE_IT}"
             )
         await bucket.put(_answer_name(probe_id, node), probe_id.encode())
-        if _probe_name(probe_id) not in {each.name for each in await bucket.list(PROBES)}:
-            raise BucketUnsupported(
-                f"{bucket.uri} does not list a test object that it has just stored: use a server whose listings are "
-                "strongly consistent"
-            )
+        await _list_probes(bucket, probe_id)
 
 
 async def check_answers(bucket: Bucket, probe_id: str, node: str, others: Sequence[str]) -> None:
     """Checks that the listing has the answer of each of the other nodes."""
     with on_node(node):
-        names = {each.name for each in await bucket.list(PROBES)}
+        names = await _list_probes(bucket, probe_id)
     for other in others:
         if _answer_name(probe_id, other) not in names:
             with on_node(other):
@@ -81,6 +77,20 @@ async def remove_probes(bucket: Bucket, probe_id: str, node: str) -> None:
         await bucket.delete(sorted({own, *names}))
 
 
+async def confirm_snapshots(bucket: Bucket, listing: Listing) -> None:
+    """Raises `BucketUnreachable` unless `listing` has every snapshot that a provably complete listing has.
+
+    The proof is a probe that sorts after all snapshots. A proxy's web page in place of a listing cannot show it.
+    """
+    probe = f"{GENERATIONS}/probe"  # a fixed name, so that failed attempts leave at most one object
+    await bucket.put(probe, b"")
+    listed = await bucket.list(GENERATIONS)
+    with suppress(BucketError):
+        await bucket.delete([probe])
+    if probe not in {each.name for each in listed} or not all(name in listing for name in Listing(listed).manifests):
+        raise unlisted(bucket.uri)
+
+
 @contextmanager
 def on_node(node: str) -> Iterator[None]:
     """Adds the node's name to a `BucketError` raised in the block, both in the message and as the detail `node`."""
@@ -88,6 +98,21 @@ def on_node(node: str) -> Iterator[None]:
         yield
     except BucketError as failure:
         raise type(failure)(f"on node {node}: {failure}", **{**failure.details, "node": node}) from None
+
+
+def unlisted(uri: str) -> BucketUnreachable:
+    """Returns the error for a listing that lacks an object which is known to exist, and so proves nothing."""
+    return BucketUnreachable(
+        f"{uri} does not list an object that it holds: check that no proxy answers in its place, and that "
+        "the server's listings are strongly consistent"
+    )
+
+
+async def _list_probes(bucket: Bucket, probe_id: str) -> set[str]:
+    names = {each.name for each in await bucket.list(PROBES)}
+    if _probe_name(probe_id) not in names:
+        raise unlisted(bucket.uri)
+    return names
 
 
 def _probe_name(probe_id: str) -> str:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import importlib
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from raft_actors.archive.bucket import Listed
+from raft_actors.archive.bucket import REQUESTS_AT_ONCE, Listed
 from raft_actors.archive.calls import TIMEOUT_S, BucketCalls
 from raft_actors.archive.folder import Folder
 from raft_actors.archive.location import FOLDER, Location, parse_location
@@ -20,14 +20,13 @@ from raft_actors.errors import BucketUnsupported
 if TYPE_CHECKING:
     from raft_actors.archive.cloud import Cloud
 
-READS_AT_ONCE: Final = 32
-"""A restore may read 10,000 small segments, so its time depends on how many requests wait for the bucket together."""
-
 
 class Objects(Protocol):
     """The calls of a `Bucket` as blocking functions, without a deadline."""
 
     uri: str
+    deletes_singly: bool
+    """Whether `delete` sends one request for each object, so that concurrent calls are faster."""
 
     def create(self, name: str, data: bytes) -> bool: ...
     def put(self, name: str, data: bytes) -> None: ...
@@ -106,15 +105,21 @@ class RealBucket:
 
     async def get_many(self, names: Sequence[str]) -> Sequence[bytes | None]:
         # Each thread reads several objects, because starting a thread costs more than reading a small object.
-        def read_share(first: int) -> list[bytes | None]:
-            return [self._objects.get(name) for name in names[first::READS_AT_ONCE]]
+        def read_share(share: Sequence[str]) -> list[bytes | None]:
+            return [self._objects.get(name) for name in share]
 
-        shares = self._calls.run_all([partial(read_share, first) for first in range(min(len(names), READS_AT_ONCE))])
-        return [shares[at % READS_AT_ONCE][at // READS_AT_ONCE] for at in range(len(names))]
+        shares = self._calls.run_all([partial(read_share, share) for share in _shares(names)])
+        return [shares[at % REQUESTS_AT_ONCE][at // REQUESTS_AT_ONCE] for at in range(len(names))]
 
     async def list(self, folder: str = "", start_after: str = "") -> Sequence[Listed]:
         listed = self._calls.run(partial(self._objects.list, folder.strip("/"), start_after))
         return sorted(each for each in listed if each.name > start_after)
 
     async def delete(self, names: Sequence[str]) -> None:
-        self._calls.run(partial(self._objects.delete, names))
+        shares = _shares(names) if self._objects.deletes_singly else [names]
+        self._calls.run_all([partial(self._objects.delete, share) for share in shares])
+
+
+def _shares(names: Sequence[str]) -> list[Sequence[str]]:
+    """Deals the names out to the threads of one call."""
+    return [names[first::REQUESTS_AT_ONCE] for first in range(min(len(names), REQUESTS_AT_ONCE))]

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
+from raft_actors.archive.bucket import REQUESTS_AT_ONCE
 from raft_actors.archive.formats import Horizon
 from raft_actors.archive.layout import Listing, Name, SegmentName, Upload
 from raft_actors.archive.limits import ArchiveLimits
@@ -117,7 +118,7 @@ def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name
     others: list[Name] = [name for name in listing.parts if is_overtaken(name.upload)]
     others += [segment for segment in listing.segments if segment.generation <= own.generation]
     unused = [[name for name in names if name not in kept.names] for names in (manifests, others)]
-    step = limits.deletes_max
+    step = min(limits.deletes_max, REQUESTS_AT_ONCE)  # uploads wait for one batch
     return [names[at : at + step] for names in unused for at in range(0, len(names), step)]
 
 

@@ -32,7 +32,7 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import BadObject, Owner, Record, decode_record
-from raft_actors.archive.layout import OWNERS, Generation, Listing, random_id
+from raft_actors.archive.layout import OWNERS, Generation, Listing, OwnerMarkerName, random_id
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.owners import (
     Ownership,
@@ -44,6 +44,7 @@ from raft_actors.archive.owners import (
     read_owner,
 )
 from raft_actors.archive.points import Point
+from raft_actors.archive.probes import confirm_snapshots, unlisted
 from raft_actors.archive.reading import OnProgress, in_batches, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
@@ -422,6 +423,9 @@ class Starter:
         assert preview.survey is not None, "only a deferred plan may lack a survey"
         owners = Listing(await self._bucket.list(OWNERS))
         present = await read_owner(self._bucket, owners.highest_owner) if owners.highest_owner else None
+        if owners.highest_owner < (previewed := preview.survey.listing.highest_owner):
+            await self.preview()  # either the archive was deleted, or this listing has missed an owner that may run
+            return Waiting(await read_owner(self._bucket, previewed), self._limits.dead_after_s)
         if present is not None and self._is_own(present, owners):
             return await self._decide_as(present)
         if present is not None and present != preview.survey.owner:
@@ -483,13 +487,18 @@ class Starter:
     async def _decide_as(self, owner: Owner) -> StartPlan:
         """Makes the final decision (step B2 in owners.py).
 
-        Only a listing that begins after the ownership marker exists is sure to show every flushed write.
+        Only a listing that begins after the ownership marker exists is sure to show every flushed write. A listing
+        that shows nothing is no evidence, so it must show an object of this start's own.
         """
         ownership = Ownership(self._bucket, owner, self._clock, self._rng, self._limits)
         try:
             found = await survey(self._bucket)
             if found.listing.highest_owner > owner.generation.number:
                 raise path_owned(found.uri, await read_owner(self._bucket, found.listing.highest_owner))
+            if OwnerMarkerName(owner.generation.number) not in found.listing:
+                raise unlisted(found.uri)
+            if found.generation is None and owner.generation.number > 1:
+                await confirm_snapshots(self._bucket, found.listing)
             plan = self._decide(found)
         except (ArchiveRejected, RecoveryRejected):
             await ownership.release()

@@ -44,6 +44,7 @@ from raft_actors.archive.layout import (
     log_from,
 )
 from raft_actors.archive.points import Flaw, GenerationObjects, Point
+from raft_actors.archive.probes import unlisted
 from raft_actors.archive.timeline import Timeline, TimeSpan
 from raft_actors.archive.times import format_time, parse_time_us
 from raft_actors.config import ArchiveSettings
@@ -302,6 +303,11 @@ async def _survey_once(bucket: Bucket, of: Generation | None, known: Survey | No
     else:
         listing = await list_archive(bucket, start_after=first_name(known.newest, of), known=known.listing.objects)
         ended = {generation: each for generation, each in known.generations.items() if generation < of}
+    # An empty listing may be a proxy's web page. If the first marker exists, a later listing has to show an owner.
+    if not listing.highest_owner and await bucket.get(str(OwnerMarkerName(1))) is not None:
+        listing, ended = await list_archive(bucket), {}
+        if not listing.highest_owner:
+            raise unlisted(bucket.uri)
     owner, unreadable = None, []
     if listing.highest_owner:
         marker = OwnerMarkerName(listing.highest_owner)

@@ -20,7 +20,7 @@ a method `_<task>_due_s`, which returns when to run the task: `-inf` means now, 
     check      looks for a successor; only this moves `flushed_index`    after any other progress, and every 8 s
     snapshot   uploads one part, or finally the manifest                 when the log is long, old or has a gap
     settings   writes a change of the settings, and asks for a survey    when the log holds a later revision
-    clean      runs the check, then deletes one batch of old objects     while there are objects to delete
+    clean      in turns, runs the check or deletes one batch of objects  while there are objects to delete
     inspect    lists the objects of the newest restore point             every 50 s, and before a clean shutdown
     verify     reads one batch of the newest restore point               before the members' data is deleted
 
@@ -42,7 +42,7 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import ArchivedSegment, encode_segment, encode_settings
 from raft_actors.archive.layout import Name, RecordName, RevisionName, SegmentName
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
-from raft_actors.archive.owners import check_owner, find_generation, settings_revision
+from raft_actors.archive.owners import check_owner, find_generation
 from raft_actors.archive.points import Flaw
 from raft_actors.archive.retention import garbage, retention_warning
 from raft_actors.archive.source import Source, joins
@@ -121,6 +121,7 @@ class Uploader:
         self._tail: Tail | None = None  # None: no segment can be uploaded until a snapshot is complete
         self._checked_s = -inf  # when the last check for a successor ended
         self._garbage: list[list[Name]] = []  # the batches that the clean-up has still to delete
+        self._may_delete = False  # whether the clean-up has run the check for the first of them
         self._surveys = Surveyor(self._context)
         self._heartbeats = Heartbeats(self._context)
         self._integrity = Integrity(self._context)
@@ -213,7 +214,7 @@ class Uploader:
         record = await find_generation(self._context.bucket, self._context.genesis.cluster_id, self._context.options)
         if record is not None:
             # Check before the survey, because the survey would fail on a successor that writes a newer format.
-            if (successor := await check_owner(self._context.bucket, record)) is None:
+            if (successor := (await check_owner(self._context.bucket, record)).successor) is None:
                 return record
             await self._give_way_to(successor)
         if self.status.successor is None:
@@ -316,13 +317,15 @@ class Uploader:
         """
         assert self._record is not None, "a check of no generation"
         try:
-            successor = await check_owner(self._context.bucket, self._record)
+            successor, revision = await check_owner(self._context.bucket, self._record)
         except ArchiveDamaged:
             lost = Flaw(str(self._record), MISSING)
             self._forget_generation()
             self._note_loss(lost)
             raise
         self._checked_s = self._context.clock()
+        if revision > self._settings.revision:  # a deposed leader's log lacks a change that the next leader has made
+            self._garbage = []
         if successor is not None:
             await self._give_way_to(successor)
         else:
@@ -369,7 +372,7 @@ class Uploader:
     # -- clean ----------------------------------------------------------------------------------------------------
 
     def _plan_clean_up(self, found: Survey, now_us: int) -> None:
-        limits = self._context.limits
+        limits, self._may_delete = self._context.limits, False
         self._garbage = [] if self._integrity.loss or self._is_changing() else garbage(found, now_us, limits)
         if self.status.retention_warning is None:  # the warning that a clean-up deletes states younger than `retain_s`
             self.status = replace(
@@ -382,16 +385,16 @@ class Uploader:
         return -inf if self._garbage and self._heartbeats.is_horizon_announced else inf
 
     async def _clean(self) -> None:
-        assert self._record is not None, "a clean-up of no generation"
-        # The retention may have been raised since these objects were chosen. Ask the bucket as well as the log, because
-        # a deposed leader's log lacks a change that the next leader has made.
-        revision = await settings_revision(self._context.bucket, self._record.generation)
-        if self._is_changing() or revision > self._settings.revision:
+        """Makes one round trip, so that no upload or heartbeat waits for more."""
+        may_delete, self._may_delete = self._may_delete, False
+        if self._is_changing():  # the retention may have been raised since these objects were chosen
             self._garbage = []
-        await self._check()  # the check must come after the survey that chose these objects (retention.py)
-        if self.status.successor is None and self._garbage:
+        elif may_delete:
             await self._context.bucket.delete([str(name) for name in self._garbage[0]])
             self._surveys.note_deleted(self._garbage.pop(0))
+        else:
+            await self._check()  # the check must come after the survey that chose these objects (retention.py)
+            self._may_delete = self.status.successor is None
 
     # -- inspect and verify ---------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cpu_only
 
 SAMPLE = [
     *((RANDOM, seed) for seed in (1, 2)),
-    *((DRAINS, seed) for seed in (1, 2, 3)),
+    *((DRAINS, seed) for seed in (1, 2, 3, 5)),
     # Each episode is interrupted once: half of them early, and half late.
     *((episode, 190 + 13 * at if at % 2 else 6 + 7 * at + at % 7) for at, episode in enumerate(EPISODES)),
 ]

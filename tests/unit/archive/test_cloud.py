@@ -264,16 +264,20 @@ def test_a_node_without_credentials_says_so(scheme: str, monkeypatch: pytest.Mon
 
 
 @pytest.mark.usefixtures("no_retries")
-@pytest.mark.parametrize("token_file", [__file__, "/absent"], ids=["no service", "no file"])
+@pytest.mark.parametrize(
+    ("token_file", "error"),
+    [(__file__, BucketUnreachable), ("/absent", BucketForbidden)],
+    ids=["no service", "no file"],
+)
 def test_a_role_that_cannot_be_assumed_is_not_blamed_on_the_bucket(
-    token_file: str, monkeypatch: pytest.MonkeyPatch
+    token_file: str, error: type[BucketError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in CREDENTIALS:
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", token_file)
     monkeypatch.setenv("AWS_ROLE_ARN", "role")
     monkeypatch.setenv("AWS_ENDPOINT_URL_STS", "https://127.0.0.1:1")
-    with pytest.raises(BucketForbidden, match="no credentials"):
+    with pytest.raises(error, match="credentials for"):
         complete(open_bucket("s3://b/x", {"endpoint": NOWHERE}).list())
 
 

@@ -263,6 +263,26 @@ def test_a_clean_up_that_stops_anywhere_leaves_whole_points() -> None:
     assert len(path.names("manifest")) == 3
 
 
+def test_a_step_of_a_clean_up_is_one_round_trip_and_a_flush_waits_for_one_step() -> None:
+    path = Path(retain_s=0)
+    leader = path.running(100)
+    path.bucket.before = failing("delete")
+    for _ in range(3):
+        leader.snapshot()
+    path.bucket.before = None
+    path.now_s += path.limits.retry_s_max
+    old = set(path.names("log-"))
+    for _ in range(20):
+        index, left = leader.history.write(), len(old & set(path.names()))
+        path.bucket.calls.clear()
+        while leader.uploader.status.flushed_index < index:
+            leader.step(index)
+        kinds = [kind for kind, _ in path.bucket.calls if kind != "put"]  # a put is a heartbeat
+        assert kinds.index("create") <= 1
+        assert left - len(old & set(path.names())) <= 32
+    assert not old & set(path.names())
+
+
 def test_another_leaders_running_upload_stays_until_it_is_overtaken() -> None:
     path = Path()
     old = path.running()

@@ -6,19 +6,28 @@ store that uploads there. `path.plan(local=...)` acquires ownership, and decides
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 import pytest
 
 from raft_actors.archive import formats
-from raft_actors.archive.bucket import complete
+from raft_actors.archive.bucket import Listed, complete
 from raft_actors.archive.deleting import delete_archive
 from raft_actors.archive.owners import FLOOR_GAP_US, Waiting
 from raft_actors.archive.starting import Action, LocalData, StartPlan
 from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, ArchiveTooOld, BucketError
+from raft_actors.errors import (
+    ArchiveDamaged,
+    ArchiveInUse,
+    ArchiveRejected,
+    ArchiveTooNew,
+    ArchiveTooOld,
+    BucketError,
+    BucketUnreachable,
+)
 from tests.support.archive.memory_bucket import failing
 from tests.support.archive.rig import NOW_US, History, Leader, Path
 
@@ -30,6 +39,51 @@ def ended(path: Path, **options: object) -> Leader:
     leader = path.running(3, **options)
     leader.run(1, ending=EndCheck.LISTED)
     return leader
+
+
+class TestAListingThatShowsNothing:
+    """obstore reads a proxy's web page as an empty listing."""
+
+    def blank(self, path: Path, monkeypatch: pytest.MonkeyPatch, folders: tuple[str, ...], times: int) -> None:
+        real, left = path.bucket.list, iter(range(times, 0, -1))
+
+        async def listing(folder: str = "", start_after: str = "") -> Sequence[Listed]:
+            return [] if folder in folders and next(left, 0) else await real(folder, start_after)
+
+        monkeypatch.setattr(path.bucket, "list", listing)
+
+    @pytest.mark.parametrize(("folders", "times"), [(("lives",), 1), (("lives",), 99), (("lives", "owners"), 99)])
+    def test_creates_no_empty_store(
+        self, monkeypatch: pytest.MonkeyPatch, folders: tuple[str, ...], times: int
+    ) -> None:
+        path = Path()
+        leader = path.start()
+        assert leader.flush(1)  # and dies before a heartbeat has named an index
+        starter = path.starter(take_over=True)
+        complete(starter.preview())
+        with monkeypatch.context() as patch:
+            path.bucket.after = lambda kind, _: self.blank(path, patch, folders, times) if kind == "create" else None
+            with pytest.raises(BucketUnreachable, match="proxy"):
+                complete(starter.poll())
+        plan = complete(starter.poll())
+        assert isinstance(plan, StartPlan)
+        assert path.read(plan.point) == leader.history.entries
+        assert path.names("probe") == []
+
+    def test_tells_no_reader_that_the_archive_is_empty(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        path = Path()
+        path.running()
+        self.blank(path, monkeypatch, ("lives", "owners"), 99)
+        with pytest.raises(BucketUnreachable, match="proxy"):
+            path.survey()
+
+    def test_supersedes_no_running_store(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        path = Path()
+        leader, starter = path.running(), path.starter()
+        complete(starter.preview())
+        self.blank(path, monkeypatch, ("owners",), 1)
+        assert isinstance(complete(starter.poll()), Waiting)
+        assert leader.flush(1)
 
 
 class TestTheDecision:
