@@ -198,7 +198,8 @@ class Cloud:
                     raise self._named(result, "delete")
 
     def _list_after(self, folder: str, name: str) -> Sequence[ObjectMeta]:
-        return self._request("list", lambda: self._store.list(folder or None, offset=name or None).collect())
+        listed = self._request("list", lambda: self._store.list(folder or None, offset=name or None).collect())
+        return [each for each in listed if each["path"] > name]  # a server may ignore the offset
 
     def _require_a_bucket(self) -> None:
         """Reads a name that does not exist. A bucket answers with an error code, and a web page cannot pass for one."""
@@ -266,8 +267,10 @@ def _store(location: Location, timeout_s: float) -> S3Store | GCSStore | AzureSt
     config: dict[str, Any] = dict(location.options)
     if "endpoint" in config:
         config[_ENDPOINT_KEYS[location.scheme]] = config.pop("endpoint").rstrip("/")
-    if location.scheme == "s3":  # a bucket with Object Lock rejects an upload without a checksum
-        config["checksum_algorithm"] = os.environ.get("AWS_CHECKSUM_ALGORITHM") or "sha256"
+    # A bucket with Object Lock rejects an upload without a checksum, and some other servers reject one with it. The
+    # variable is the one that turns it off in Amazon's own clients.
+    if location.scheme == "s3" and os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
+        config["checksum_algorithm"] = "sha256"
     timeout = timedelta(seconds=timeout_s)
     return _STORES[location.scheme](
         location.bucket,

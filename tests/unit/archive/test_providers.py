@@ -79,6 +79,22 @@ def test_a_backup_goes_into_a_bucket_with_object_lock(
     assert mock.objects == {"monday": b"backup"}
 
 
+def test_the_checksum_can_be_turned_off(mock: CloudMock, monkeypatch: pytest.MonkeyPatch) -> None:
+    mock.rule = lambda request: error(400, "InvalidArgument") if "x-amz-checksum-sha256" in request.headers else None
+    with pytest.raises(BucketError, match="400 InvalidArgument"):
+        complete(open_bucket("s3://b", mock.options).put("a", b"x"))
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
+    complete(open_bucket("s3://b", mock.options).put("a", b"x"))
+    assert mock.objects == {"a": b"x"}
+
+
+def test_a_full_page_ends_on_a_server_that_ignores_the_offset(mock: CloudMock) -> None:
+    mock.objects = {f"{number:04d}": b"x" for number in range(1000)}
+    left = [*range(10)]  # so that an endless listing fails
+    mock.rule = lambda request: mock.answer(request._replace(query={})) if left.pop() else error(403, "Endless")
+    assert names(open_bucket("s3://b", mock.options)) == list(mock.objects)
+
+
 @pytest.mark.parametrize(("code", "is_outage"), [("InvalidRequest", False), ("RequestTimeout", True)])
 def test_a_rejected_request_is_not_blamed_on_the_network(mock: CloudMock, code: str, is_outage: bool) -> None:
     mock.rule = lambda _: error(400, code)
