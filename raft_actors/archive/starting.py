@@ -57,6 +57,7 @@ from raft_actors.errors import (
     BucketError,
     RecoveryRejected,
 )
+from raft_actors.network.names import archive_command, shell_command
 
 T = TypeVar("T")
 
@@ -245,8 +246,8 @@ def decide(
 def _reject_a_deletion(found: Survey) -> None:
     if found.is_being_deleted:
         raise ArchiveDamaged(
-            f"the deletion of the archive at {found.uri} was started and has not finished: run `raft-kv archive "
-            "delete` or kv.admin.delete_archive again to complete it",
+            f"the deletion of the archive at {found.uri} was started and has not finished: run "
+            f"{archive_command(found.uri, 'delete')} or kv.admin.delete_archive again to complete it",
             name=None,
             point=None,
         )
@@ -606,7 +607,8 @@ class RecoveryStarter(Starter):
         if plan.is_deferred or (plan.action is Action.CREATE and not found.listing.highest_owner):
             raise RecoveryRejected(
                 f"the archive at {found.uri} holds no state of this store, so the store cannot be recovered from it: "
-                "bring the lost nodes back, or recover from a member's data with `raft-kv recover --from`"
+                "bring the lost nodes back, or recover from a member's data with "
+                f"{shell_command(found.uri.rpartition('/')[2], 'recover --from ID --force-new-cluster')}"
             )
         return plan
 

@@ -50,7 +50,7 @@ from raft_actors.archive.times import format_time, parse_time_us
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.types import EntryId
 from raft_actors.errors import ArchiveDamaged, ArchiveRejected
-from raft_actors.network.names import shell_command
+from raft_actors.network.names import archive_command
 
 _LISTINGS_MAX: Final = 3
 """The most listings that `survey` makes while it keeps finding flaws."""
@@ -179,7 +179,7 @@ class Survey:
         else:
             what = f"cannot be restored to {format_time(time_us)}: {self._advice(time_us)}"
         raise ArchiveRejected(
-            f"the archive at {self.uri} {what}; {shell_command(None, 'archive list STORAGE_PATH')} shows them all",
+            f"the archive at {self.uri} {what}; {archive_command(self.uri, 'list')} shows them all",
             points=names,
         )
 
@@ -199,7 +199,7 @@ class Survey:
         raise ArchiveRejected(
             f"the archive at {self.uri} cannot be restored to {format_time(time_us)}, which is "
             f"{timedelta(seconds=(time_us - now_us) // 1_000_000)} in the future: check the time zone, and choose "
-            f"{times or 'a point by its name'}, or 'newest'; {shell_command(None, 'archive list STORAGE_PATH')} "
+            f"{times or 'a point by its name'}, or 'newest'; {archive_command(self.uri, 'list')} "
             "shows the points and any gaps",
             points=[point.name for point in self.points],
         )

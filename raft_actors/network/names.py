@@ -63,6 +63,15 @@ def shell_command(group: str | None, command: str, *arguments: object) -> str:
     return f"`{shell_words('raft-kv', '--name', group or 'NAME', *command.split(), *arguments)}`"
 
 
+def archive_command(uri: str, command: str) -> str:
+    """Returns `raft-kv archive COMMAND` for the archive at `uri`, which is a storage path and then its group's name.
+
+    After a restore from another group's archive, that name is not the caller's.
+    """
+    storage_path, _, group = uri.rpartition("/")
+    return shell_command(group, f"archive {command}", storage_path or "/")
+
+
 def with_group(message: str, group: str) -> str:
     """Returns the message with `group` in place of the placeholder of its commands."""
     return message.replace(shell_command(None, "")[:-1] + " ", shell_command(group, "")[:-1] + " ")

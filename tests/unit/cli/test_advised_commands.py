@@ -7,13 +7,19 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
 import raft_actors
 from raft_actors import kv
+from raft_actors.archive.bucket import complete
+from raft_actors.archive.real_bucket import open_bucket
+from raft_actors.archive.survey import survey
+from raft_actors.errors import ArchiveRejected
 from raft_actors.kv.cli.options import Common
 from raft_actors.kv.testing import memory_store
+from tests.support.archive.rig import Path as ArchivePath
 from tests.support.kv.dumps import run
 
 pytestmark = pytest.mark.quick
@@ -67,3 +73,17 @@ def test_a_timeout_names_the_store() -> None:
         with pytest.raises(kv.OperationError) as failure:
             store.get("a", timeout_s=1)
         assert f"`raft-kv --name {shlex.quote(store.group)} status`" in str(failure.value)
+
+
+def test_the_advice_of_an_archive_names_that_archive(tmp_path: Path) -> None:
+    folder = tmp_path / "my stores"
+    (folder / "prod").mkdir(parents=True)
+    path = ArchivePath()
+    path.running()
+    bucket = open_bucket(str(folder / "prod"))
+    for each in complete(path.bucket.list()):
+        complete(bucket.put(each.name, complete(path.bucket.get(each.name)) or b""))
+    with pytest.raises(ArchiveRejected) as rejection:
+        complete(survey(bucket)).choose("absent")
+    listed = run(pasted(str(rejection.value).split("`")[1]))
+    assert rejection.value.details["points"][0] in listed.stdout
