@@ -1,6 +1,6 @@
 """The commands for backup and disaster recovery: `raft-kv snapshot save`, `snapshot restore`, `dump` and `recover`.
 
-The commands wrap kv/admin/backup.py. A backup is a binary snapshot; a *dump* is JSON lines (input_files.py).
+The commands wrap kv/admin/backup.py. A backup is a binary snapshot; a *dump* is JSON lines (dump_format.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft_actors.common.command_line import FOLDER
 from raft_actors.common.system import sync
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
-from raft_actors.kv.cli.input_files import dump_lines
+from raft_actors.kv.cli.dump_format import dump_lines
 from raft_actors.kv.cli.options import (
     Commands,
     Common,

@@ -17,7 +17,8 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.kv.admin.saved_names import QueueName, SettingsName
-from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile, dump_lines
+from raft_actors.kv.cli.dump_format import dump_lines
+from raft_actors.kv.cli.input_files import BadLine, FileLayout, InputFile
 from raft_actors.kv.cli.load import LoadStopped, put_all
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.config import encode_settings

@@ -28,7 +28,8 @@ from click.testing import CliRunner
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.admin.backup import SavedStore
-from raft_actors.kv.cli.input_files import FileLayout, InputFile, dump_lines
+from raft_actors.kv.cli.dump_format import dump_lines
+from raft_actors.kv.cli.input_files import FileLayout, InputFile
 from raft_actors.kv.cli.load import put_all
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common
