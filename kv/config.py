@@ -40,6 +40,11 @@ CREATED_BY: Final = "created_by"
 """The field in the genesis settings that names the release that created the store. Every later release keeps this field
 and `machine_version`, so that a release that rejects the data can say which release wrote it."""
 
+BATCH_BYTES_DEFAULT: Final = 8 * MIB
+
+VALUE_BYTES_LARGEST: Final = 32 * MIB
+"""The largest value for which the default batch grows: half of what a client or a server holds in unfinished writes."""
+
 BATCH_BYTES_LARGEST: Final = 64 * MIB
 """The most uncommitted bytes that a leader accepts. A larger batch could never be proposed."""
 
@@ -67,9 +72,9 @@ class Limits:
     Attributes:
         key_bytes_max: Maximum size of a key, encoded as UTF-8. Default: 64 KiB.
         value_bytes_max: Maximum size of an encoded value, also after an append. A `str` is measured as UTF-8, `bytes`
-            as they are, and other values as msgpack or pickle. Default: 1 MiB.
+            as they are, and other values as msgpack or pickle. At most 32 MiB. Default: 1 MiB.
         batch_bytes_max: Maximum size of one `put_many` command, of the request and the response of one `get_many`, and
-            of one page of a scan. Default: 8 MiB.
+            of one page of a scan. Default: 8 MiB, or more if the largest put needs it.
         lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews its lease after each third of the TTL,
             so the lease survives a leader change that takes up to two thirds of the TTL. With the default timeouts,
             replacing a frozen leader takes up to 3 s. Default: 5,000 ms.
@@ -87,7 +92,7 @@ class Limits:
 
     key_bytes_max: int = 64 * 1024
     value_bytes_max: int = MIB
-    batch_bytes_max: int = 8 * MIB
+    batch_bytes_max: int = BATCH_BYTES_DEFAULT
     lease_ttl_ms_min: int = 5_000
     state_bytes_max: int = 1024 * MIB
     machine_version: int = MACHINE_VERSION
@@ -96,7 +101,15 @@ class Limits:
         require_positive(self)
         if self.state_bytes_max > STATE_BYTES_LARGEST:
             raise ConfigError(f"state_bytes_max={self.state_bytes_max} must not be above {STATE_BYTES_LARGEST}")
-        if self.key_bytes_max + self.value_bytes_max + FRAMING_BYTES > self.batch_bytes_max:
+        put_bytes = self.key_bytes_max + self.value_bytes_max + FRAMING_BYTES
+        if self.batch_bytes_max == BATCH_BYTES_DEFAULT < put_bytes:
+            if self.value_bytes_max > VALUE_BYTES_LARGEST:
+                raise ConfigError(
+                    f"value_bytes_max={self.value_bytes_max} must not be above {VALUE_BYTES_LARGEST}: keep larger data "
+                    "in a file or a bucket, and store its path"
+                )
+            object.__setattr__(self, "batch_bytes_max", put_bytes)
+        if put_bytes > self.batch_bytes_max:
             raise ConfigError(
                 f"batch_bytes_max={self.batch_bytes_max} must be at least key_bytes_max={self.key_bytes_max} plus "
                 f"value_bytes_max={self.value_bytes_max} plus {FRAMING_BYTES}, or the largest put does not fit in a "
@@ -251,7 +264,8 @@ class Config:
     """The settings of a store, for `kv.start(config=...)`.
 
     Attributes:
-        raft: Raft's timeouts and size limits. Default: `RaftConfig()`.
+        raft: Raft's timeouts and size limits. A `proposal_bytes_max` that is left at its default grows to hold the
+            largest batch of `limits`. Default: `RaftConfig()`.
         limits: Maximum sizes of keys, values and batches, and the quota. They are stored with the data when the store
             is created. Default: `Limits()`.
         sessions: Limits on the client sessions that provide exactly-once execution. They are stored with the data when
@@ -277,7 +291,10 @@ class Config:
 
     def __post_init__(self) -> None:
         check_record_bytes_max("record_bytes_max", self.record_bytes_max)
-        if self.limits.batch_bytes_max + BATCH_FRAMING_BYTES > self.raft.proposal_bytes_max:
+        proposal_bytes = self.limits.batch_bytes_max + BATCH_FRAMING_BYTES
+        if self.raft.proposal_bytes_max == RaftConfig().proposal_bytes_max < proposal_bytes:
+            object.__setattr__(self, "raft", replace(self.raft, proposal_bytes_max=proposal_bytes))
+        if proposal_bytes > self.raft.proposal_bytes_max:
             raise ConfigError(
                 f"raft.proposal_bytes_max={self.raft.proposal_bytes_max} must be at least {BATCH_FRAMING_BYTES} above "
                 f"limits.batch_bytes_max={self.limits.batch_bytes_max}, or the largest batch can never be proposed"

@@ -8,6 +8,7 @@ from dataclasses import asdict
 import msgpack
 import pytest
 
+import raft_actors
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import MIB, RaftConfig
@@ -39,7 +40,8 @@ class TestValidation:
             {"value_bytes_max": -1},
             {"value_bytes_max": True},
             {"value_bytes_max": 1.5},
-            {"value_bytes_max": 8_388_608},
+            {"value_bytes_max": 32 * MIB + 1},
+            {"value_bytes_max": 16 * MIB, "batch_bytes_max": 12 * MIB},
             {"batch_bytes_max": BATCH_BYTES_LARGEST + 1},
         ],
     )
@@ -51,6 +53,29 @@ class TestValidation:
         Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=94)
         with pytest.raises(ConfigError):
             Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=93)
+
+    @pytest.mark.parametrize("size_bytes", [8 * MIB, pytest.param(32 * MIB, marks=pytest.mark.long)])
+    def test_one_setting_is_enough_for_larger_values(self, size_bytes: int) -> None:
+        with raft_actors.simulate(config=Config(limits=Limits(value_bytes_max=size_bytes))) as sim:
+            store = sim.connect()
+            store.put("k" * 65_536, bytes(size_bytes))
+            assert len(store.get("k" * 65_536)) == size_bytes
+            with pytest.raises(SizeLimitExceeded):
+                store.put("k", bytes(size_bytes + 1))
+
+    def test_only_a_default_that_is_too_small_grows(self) -> None:
+        config = Config(limits=Limits(value_bytes_max=7 * MIB))
+        assert (config.limits.batch_bytes_max, config.raft) == (8 * MIB, RaftConfig())
+        with pytest.raises(ConfigError, match="the largest batch can never be proposed"):
+            Config(raft=RaftConfig(proposal_bytes_max=10 * MIB), limits=Limits(value_bytes_max=16 * MIB))
+
+    @pytest.mark.parametrize(
+        "knobs", [{"value_bytes_max": 16 * MIB}, {"value_bytes_max": 40 * MIB, "batch_bytes_max": 41 * MIB}]
+    )
+    def test_stored_limits_for_larger_values_open_unchanged(self, knobs: dict[str, int]) -> None:
+        stored = asdict(Limits(**knobs))
+        assert stored.items() >= knobs.items()
+        assert asdict(Config(limits=decode_settings(msgpack.packb(stored))).limits) == stored
 
     @pytest.mark.parametrize("batch_bytes_max", [2_000, MIB, 2 * MIB])
     def test_every_batch_of_a_client_fits_in_the_smallest_log_entry(self, batch_bytes_max: int) -> None:
