@@ -66,18 +66,14 @@ nav:
           - guide/analysing-a-run.md
           - reference/runs.md
       - Guide:
-          - guide/index.md
-          - guide/keys-and-values.md
-          - guide/expiry-and-quota.md
+          - guide/keys.md
           - guide/transactions.md
-          - guide/locks-and-leases.md
           - guide/queues.md
           - guide/watches.md
-          - guide/rate-limits-and-settings.md
-          - guide/asyncio.md
+          - guide/locks-and-limits.md
+          - guide/calls.md
           - guide/testing.md
           - guide/state-machine.md
-          - guide/ruaft.md
       - Operations:
           - operations/deploy.md
           - operations/kubernetes.md
@@ -102,17 +98,8 @@ nav:
           - reference/lost-head.md
           - internals/design/archive.md
       - Reference:
-          - reference/calls.md
-          - reference/guarantees.md
-          - reference/errors.md
           - reference/command-line.md
           - reference/configuration.md
-          - The guide in detail:
-              - reference/keys-and-values.md
-              - reference/pickles.md
-              - reference/transactions.md
-              - reference/locks.md
-              - reference/queues.md
           - Operations in detail:
               - reference/load-formats.md
       - Python API:

@@ -394,6 +394,9 @@ class RateLimiter(_RateLimiter):
     async def take(self, count: int = 1, *, timeout_s: float | None = None) -> None:
         """Waits until `count` tokens are available, and takes them.
 
+        Before a caller that waits behind others raises `RateExceeded`, it reads the current settings and level. In an
+        outage it waits up to 1 s for them, even with `timeout_s=0`, and then decides by what it knows.
+
         Args:
             count: Number of tokens, at most `burst`.
             timeout_s: Seconds to wait for the tokens, or None for no limit. With 0, the call succeeds only if they are

@@ -6,7 +6,8 @@ from typing import Any
 
 from tests.support.repository.blocks import DOCS, each_block
 
-[_code] = [each for each in each_block(DOCS / "guide" / "ruaft.md", "python") if "class SqlitePersister" in each]
+_PAGE = DOCS / "guide" / "state-machine.md"
+[_code] = [each for each in each_block(_PAGE, "python") if "class SqlitePersister" in each]
 _script: dict[str, Any] = {"__name__": "__main__"}
 exec(_code, _script)
 SqlitePersister: Any = _script["SqlitePersister"]

@@ -32,7 +32,7 @@ from raft_actors.kv.pickling import pickles, type_rules
 from raft_actors.kv.protocol import values
 from tests.support.kv.boxes import Sketch, box
 from tests.support.kv.durable import DurableRig, passes
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.repository.blocks import DOCS, each_block
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
 
@@ -352,8 +352,8 @@ def test_a_rule_saves_what_the_own_pickle_loses(save: Save, cls: Any) -> None:
 
 
 def test_the_example_of_the_manual_runs(store: kv.Client) -> None:
-    program = blocks(DOCS / "reference" / "pickles.md", "python")
-    exec(program, {"__name__": "example", "store": store})
+    [program] = [each for each in each_block(DOCS / "guide" / "keys.md", "python") if "TypeRule" in each]
+    exec(program, {"__name__": "example", "kv": kv, "store": store})
     assert store.get("sketch").counts == [1, 2]
 
 
