@@ -6,6 +6,7 @@ from typing import Any
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.machine import MachineSource
+from raft_actors.application.settings import HostLimits
 from raft_actors.core.types import MemberId
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.status import PeerState, not_running
@@ -122,7 +123,8 @@ class SimulatedMember(ServersMember):
             self.world.observer.process_started(self.member_id, "server")
 
     def _new_server(self) -> ServerProcess:
-        return ServerProcess(self, self._make_machine)
+        limits = HostLimits(proposal_bytes_max=self.world.config.proposal_bytes_max)
+        return ServerProcess(self, self._make_machine, limits)
 
     def kill_server(self) -> None:
         """Kills the server, which loses its state."""
