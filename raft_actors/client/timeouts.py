@@ -1,4 +1,4 @@
-"""The one rule for timeouts in the public API (docs/reference/calls.md#timeouts).
+"""The one rule for timeouts in the public API (docs/guide/calls.md#timeouts).
 
 A number is seconds, and None means no limit. A parameter whose default comes from the client or the handle has the
 default `USE_DEFAULT`. Public calls convert None to `math.inf`, so that the code below them computes with numbers only.

@@ -1,4 +1,4 @@
-"""Every public timeout parameter follows the one rule of docs/reference/calls.md#timeouts."""
+"""Every public timeout parameter follows the one rule of docs/guide/calls.md#timeouts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The persister on SQLite that docs/guide/ruaft.md shows, defined as a user's script would define it."""
+"""The persister on SQLite that docs/guide/state-machine.md shows, defined as a user's script would define it."""
 
 from __future__ import annotations
 

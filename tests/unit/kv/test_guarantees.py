@@ -1,4 +1,4 @@
-"""Guarantees of docs/reference/guarantees.md that span several calls: API parity, timeouts, leases and ordering.
+"""Guarantees of docs/guide/calls.md that span several calls: API parity, timeouts, leases and ordering.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
 """
