@@ -26,7 +26,7 @@ from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import FAULTS, LABEL_PT, PT_PER_INCH, end_ns
 from raft_actors.analysis.run import Run, gaps_of, trimmed_until_ns
 from raft_actors.analysis.stats.faults import KILLS, fault_ends
-from raft_actors.analysis.stats.roles import Span, spans_of
+from raft_actors.analysis.stats.roles import RolePeriod, spans_of
 from raft_actors.analysis.wording import counted, duration, fault_name
 from raft_actors.common.checks import checked, number
 from raft_actors.errors import ConfigError
@@ -218,14 +218,14 @@ def _draw_lanes(axes: Axes, run: Run, window: Window, lanes: Mapping[int, int]) 
     return [Patch(color=colour, label=role.replace("_", "-")) for role, colour in ROLES.items() if role in unnamed]
 
 
-def _spans_within(run: Run, member: int, window: Window) -> Iterator[Span]:
+def _spans_within(run: Run, member: int, window: Window) -> Iterator[RolePeriod]:
     """Yields the member's spans, cut to the window. Neighbours with the same role and term are joined."""
     run_end_ns = max([end_ns(run), *run.rpcs["t_sent"].tail(1)])  # a run that was cut off may end with an RPC
     for (state, term), group in groupby(spans_of(run, member, run_end_ns), lambda span: (span.state, span.term)):
         spans = list(group)
         begin, end = max(spans[0].begin, window.start), min(spans[-1].end, window.end)
         if begin < end:
-            yield Span(begin, end, state, term)
+            yield RolePeriod(begin, end, state, term)
 
 
 def _draw_rpcs(axes: Axes, run: Run, rpcs: pd.DataFrame, lanes: Mapping[int, int]) -> list[Artist]:

@@ -46,7 +46,7 @@ DASHES: Final[tuple[Any, ...]] = ("-", "--", ":")
 ARROW: Final = r"$\uparrow$"
 LEGEND_CHARACTERS: Final = 26
 TITLE_CHARACTERS: Final = 110
-POOLED: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
+POOLED: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error", "marked")
 """The columns of `ops` that the title and the pooled steps need."""
 HALO: Final = withStroke(linewidth=2.5, foreground="white")
 """Keeps a number legible where a line crosses it."""

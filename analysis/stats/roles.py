@@ -28,7 +28,7 @@ SILENT_NS: Final = 3_000_000_000
 """Each member is sampled twice a second, less often while another one does not answer. A longer silence is absence."""
 
 
-class Span(NamedTuple):
+class RolePeriod(NamedTuple):
     """A time in one state; ns since the run's start."""
 
     begin: int
@@ -39,12 +39,12 @@ class Span(NamedTuple):
 
 
 @cached
-def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
+def spans_of(run: Run, member: int, t_end: int) -> list[RolePeriod]:
     """Returns the member's states in order, from its first event until `t_end`."""
     faults = run.faults[(run.faults["target"] == member) & hits_peer(run.faults)]
     kills = faults.loc[faults["kind"].isin(KILLS), "t_start"].tolist()
     changes = [*_changes(run, member, kills), (t_end, "", None)]
-    spans = [Span(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
+    spans = [RolePeriod(begin, end, state, term) for (begin, state, term), (end, _, _) in pairwise(changes)]
     spans = [span for span in spans if span.begin < span.end]
     pauses = faults[faults["kind"] == "pause"]
     # Cut each pause out of the spans that it meets, and put a span "paused" in its place.
@@ -52,7 +52,7 @@ def spans_of(run: Run, member: int, t_end: int) -> list[Span]:
         met = slice(bisect_right(spans, begin, key=attrgetter("end")), bisect_left(spans, end, key=attrgetter("begin")))
         before = [span._replace(end=begin) for span in spans[met][:1]]
         after = [span._replace(begin=end) for span in spans[met][-1:]]
-        spans[met] = [span for span in (*before, Span(begin, end, "paused"), *after) if span.begin < span.end]
+        spans[met] = [span for span in (*before, RolePeriod(begin, end, "paused"), *after) if span.begin < span.end]
     return spans
 
 
@@ -85,7 +85,7 @@ def leaderless_spans(run: Run) -> tuple[Any, Any]:
 
 
 def _changes(run: Run, member: int, kills: list[int]) -> Iterator[tuple[int, str, int | None]]:
-    """Yields (time, `Span.state`, term) for each change in the member's timeline, in order.
+    """Yields (time, `RolePeriod.state`, term) for each change in the member's timeline, in order.
 
     It reads the member's events and the injected `kills` as rows in order of time. A row has either a new state of the
     peer, or a new role and term:

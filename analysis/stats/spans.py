@@ -49,7 +49,9 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
     causes = pd.Index([*op_parts.columns, *SPAN_CAUSES])
     ids, begins, ends = pd.Index(spans["span_id"]), _ns(spans["t_invoke"]), _ns(spans["t_return"])
     parents, span_of_op = ids.get_indexer(pd.Index(spans["parent_id"])), ids.get_indexer(pd.Index(ops["span_id"]))
-    parents[begins[parents] >= begins] = -1  # so there is no cycle, even in a damaged run
+    # A clock stands still while it is corrected, so a span may begin together with the span around it.
+    ranks = np.lexsort((-np.nan_to_num(ends, nan=math.inf), begins)).argsort()
+    parents[ranks[parents] >= ranks] = -1  # so there is no cycle, even in a damaged run
     is_inside = span_of_op >= 0
     path = _critical_paths(spans, parents, ops[is_inside], span_of_op[is_inside])
 
@@ -62,7 +64,7 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
     table = np.zeros((len(spans) + is_inside.sum(), len(causes)))
     of_spans, of_ops = table[: len(spans)], table[len(spans) :]
     of_ops[:, : op_parts.shape[1]] = op_parts[is_inside].fillna(0)
-    of_ops[:, causes.get_loc("sent late")] = 0  # only the outermost span was due
+    of_ops[:, causes.get_loc("sent late")] = 0  # that time lies before the span, or is another part of it
     of_ops[~of_ops.any(axis=1), causes.get_loc("unexplained")] = 1
 
     has_failed = rows_with(spans, "error", "Conflict") & ~spans["marked"].to_numpy(bool)

@@ -18,7 +18,7 @@ from itertools import count
 from typing import Final, TypeAlias
 
 from raft_actors.client.operation import OperationReport, Result
-from raft_actors.client.spans import NO_SPAN, Owner, RecordedSpan, Span, enclosing_id, recorded_tags
+from raft_actors.client.spans import NO_SPAN, Entered, RecordedSpan, Span, enclosing, recorded_tags
 from raft_actors.common.checks import checked, number, plain
 from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.errors import ConfigError, OperationError
@@ -136,14 +136,13 @@ class Records:
             return NO_SPAN
         return RecordedSpan(self.recorder, partial(self._begin_span, _name(name), None, None, tags))
 
-    def _begin_span(
-        self, op: str, key: object, wait: str | None, tags: Mapping[str, object] | None
-    ) -> tuple[Owner, Row]:
+    def _begin_span(self, op: str, key: object, wait: str | None, tags: Mapping[str, object] | None) -> Entered:
         process = self._runtime.process_id()
-        parent_id, due_ns = enclosing_id(owner := (id(self.recorder), process)), _DUE_NS.get()
-        overdue_ns = None if due_ns is None or parent_id else max(0, self._runtime.now_ns() - due_ns)
+        parent_id, parent_due_ns = enclosing(owner := (id(self.recorder), process))
+        due_ns = _DUE_NS.get()  # it applies to the outermost spans of its block
+        overdue_ns = None if due_ns is None or due_ns == parent_due_ns else max(0, self._runtime.now_ns() - due_ns)
         t_invoke = self.recorder.now_ns()
-        return owner, {
+        row = {
             "span_id": f"{self._prefix}-{process}-s{next(self._span_numbers)}",
             "parent_id": parent_id,
             "client": self.label or f"client-{process}",
@@ -156,6 +155,7 @@ class Records:
             "t_intended": None if overdue_ns is None else t_invoke - overdue_ns,
             "t_invoke": t_invoke,
         }
+        return owner, row, due_ns
 
     def mark_step(self, parameters: Mapping[str, object]) -> AbstractContextManager[None]:
         """Returns a block that records when it begins and ends. Raises `ConfigError` at once for wrong parameters."""
@@ -208,7 +208,7 @@ class Records:
             "t_invoke": t_invoke,
             **asked(),
         }
-        if (span_id := enclosing_id((id(self.recorder), process))) is not None:
+        if (span_id := enclosing((id(self.recorder), process))[0]) is not None:
             row["span_id"] = span_id
         return partial(self._ended, row, measure, now_ns, encoding_ns)
 

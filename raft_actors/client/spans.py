@@ -25,7 +25,9 @@ TAG_CHARACTERS_MAX: Final = 200
 Owner: TypeAlias = tuple[int, int]
 """The `id` of a recorder, and a process. Forks and simulated processes inherit a context, but must not join its spans.
 """
-_AROUND: Final[ContextVar[tuple[tuple[Owner, Row], ...]]] = ContextVar("spans", default=())
+Entered: TypeAlias = tuple[Owner, Row, int | None]
+"""A span's owner, its row, and the time of the `due_at` block in which it began."""
+_AROUND: Final[ContextVar[tuple[Entered, ...]]] = ContextVar("spans", default=())
 """The spans around this thread or task, innermost last. Some may have ended: a task can outlive its creator's span."""
 _unreported: Final[dict[int, tuple[int, Row]]] = {}
 """The open spans whose present tags are in no row yet: by the `id` of the row, that of its recorder and the row."""
@@ -33,7 +35,7 @@ os.register_at_fork(after_in_child=_unreported.clear)
 
 
 class Span:
-    """A `with` block that a recorded run shows as one row of `run.spans`. `store.span` returns it."""
+    """A `with` or `async with` block that a recorded run shows as one row of `run.spans`. `store.span` returns it."""
 
     __slots__ = ()
 
@@ -43,8 +45,18 @@ class Span:
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
         pass
 
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, failure, traceback)
+
     def tag(self, **tags: object) -> None:
-        """Adds tags that were not known at the start, such as the id of a claimed job. Call it inside the block."""
+        """Adds tags that were not known at the start, such as the id of a claimed job. Call it inside the block.
+
+        Args:
+            **tags: As for `Client.span`.
+        """
 
     def _note(self, **columns: object) -> None:
         """Sets columns of the row."""
@@ -64,14 +76,14 @@ NO_SPAN: Final = Span()
 
 
 class RecordedSpan(Span):
-    """`begin` returns the owner and the first columns of a row."""
+    """`begin` returns a row with its first columns."""
 
     __slots__ = ("_begin", "_entered", "_recorder")
 
-    def __init__(self, recorder: Recorder, begin: Callable[[], tuple[Owner, Row]]) -> None:
+    def __init__(self, recorder: Recorder, begin: Callable[[], Entered]) -> None:
         self._recorder = recorder
         self._begin = begin
-        self._entered: list[tuple[Owner, Row]] = []
+        self._entered: list[Entered] = []
 
     def __enter__(self) -> Self:
         self._entered.append(entered := self._begin())
@@ -80,10 +92,11 @@ class RecordedSpan(Span):
         return self
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        _, row = self._entered.pop()
+        row = self._entered.pop()[1]
         _unreported.pop(id(row), None)
         row["t_return"] = max(self._recorder.now_ns(), row["t_invoke"])  # the clock may have been corrected
-        if failure is None or isinstance(failure, GeneratorExit):
+        # A generator that its consumer leaves has succeeded. A coroutine that is destroyed while it waits has not.
+        if failure is None or (isinstance(failure, GeneratorExit) and row["wait"] is None):
             row["status"] = "ok"
         elif isinstance(failure, OperationError):
             # In a user's block, the writes before the failed one may have taken effect.
@@ -94,7 +107,7 @@ class RecordedSpan(Span):
 
     def tag(self, **tags: object) -> None:
         if self._entered:
-            _, row = self._entered[-1]
+            row = self._entered[-1][1]
             row["tags"] = (row["tags"] or {}) | recorded_tags(tags)
             _unreported[id(row)] = id(self._recorder), row
 
@@ -111,12 +124,12 @@ class RecordedSpan(Span):
         _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], self._entered[-1]))
 
 
-def enclosing_id(owner: Owner) -> str | None:
-    """Returns the id of the innermost open span of this run and process."""
-    for its_owner, row in reversed(_AROUND.get()):
+def enclosing(owner: Owner) -> tuple[str | None, int | None]:
+    """Returns the id and the due time of the innermost open span of this run and process."""
+    for its_owner, row, due_ns in reversed(_AROUND.get()):
         if its_owner == owner and "t_return" not in row:
-            return str(row["span_id"])
-    return None
+            return row["span_id"], due_ns
+    return None, None
 
 
 def record_unfinished(recorder: Recorder, open_ns_min: int = 0) -> None:

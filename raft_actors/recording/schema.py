@@ -268,7 +268,7 @@ SPANS: Final = FrameSchema(
             "it has returned without a permit, or without an item; or it has put an item with a delay",
             values=("rejected", "empty", "delayed"),
         ),
-        _time_or_null("t_intended", "of an outermost span, when it was due, as given to `due_at`"),
+        _time_or_null("t_intended", "of the outermost spans in a block of `due_at`, when they were due"),
         _time("t_invoke", "when it began"),
         _time_or_null("t_return", "when it ended; null if it never did"),
         _number("latency_ms", "as in `ops`", "ms"),

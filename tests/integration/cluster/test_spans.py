@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from pathlib import Path
@@ -11,13 +12,12 @@ import pytest
 import ray
 
 from raft_actors import analysis, kv
-from tests.integration.cluster.test_exiting_clients import start
-from tests.support.cluster.world import PATIENCE_S, eventually
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
-def test_a_killed_waiters_span_has_no_end_and_a_threads_operations_know_their_span(
+def test_the_spans_of_a_thread_a_coroutine_and_a_killed_waiter_reach_the_run(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
     @ray.remote(num_cpus=0)
@@ -27,22 +27,36 @@ def test_a_killed_waiters_span_has_no_end_and_a_threads_operations_know_their_sp
             with client.span("job", id=17):
                 client.lock("gpu").acquire()
 
+    async def job() -> None:
+        async with store.aio.span("coroutine"), store.aio.lock("disk"):
+            await store.aio.transact(lambda tx: tx.get("inside"))
+
+    def acquires(name: str) -> int:
+        return load().spans.query("op == 'acquire'")["key"].tolist().count(name)
+
     def load() -> analysis.Run:
         return analysis.load_run(*(tmp_path / "runs").iterdir())
 
-    with start(group_name, data_dir, tmp_path / "runs", has_faults=False) as store, ThreadPoolExecutor(1) as pool:
-        with store.span("holder"), store.lock("gpu"):
+    options: dict[str, Any] = {"members": 1, "config": kv.Config(raft=FAST), "start_timeout_s": PATIENCE_S}
+    store = kv.start(group_name, data_dir=data_dir, record_dir=str(tmp_path / "runs"), **options)
+    with store, ThreadPoolExecutor(1) as pool:
+        with store.span("holder"), store.lock("gpu"), store.lock("disk"):
             pool.submit(copy_context().run, store.put, "inside", 1).result()
             pool.submit(store.put, "outside", 1).result()
+            coroutine = pool.submit(asyncio.run, job())
             waiter: Any = Waiter.remote()  # type: ignore[attr-defined]
             waiter.work.remote()
-            eventually(lambda: (load().spans["op"] == "acquire").sum() == 2, PATIENCE_S)
+            eventually(lambda: acquires("gpu") == acquires("disk") == 2, PATIENCE_S)
             ray.kill(waiter)
+        coroutine.result()
         assert store.get("inside") == 1
     kv.shutdown(group_name)
     run = load()
     parts = analysis.explain(run, "spans")
     unended = parts.loc[parts["latency_ms"].isna(), ["op", "cause"]]
     assert unended.to_numpy().tolist() == [["job", "lock wait"], ["acquire", "lock wait"]]
-    assert run.ops.query("op == 'put'")["span_id"].fillna("").tolist() == [run.spans["span_id"][0], ""]
-    assert parts.filter(like="_ms").iloc[0].sum() == pytest.approx(2 * parts["latency_ms"][0])
+    names = run.spans.set_index("span_id")["op"].astype(str)
+    assert run.ops.query("op == 'put'")["span_id"].map(names).fillna("").tolist() == ["holder", ""]
+    ended = parts.dropna(subset="latency_ms").set_index("op").filter(like="_ms")
+    assert ended.drop(columns="latency_ms").sum(axis="columns").tolist() == pytest.approx(ended["latency_ms"].tolist())
+    assert ended["lock_wait_ms"]["coroutine"] > 0

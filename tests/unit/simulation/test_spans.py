@@ -23,6 +23,7 @@ from raft_actors.analysis.stats.trace import trace_events
 from raft_actors.errors import ConfigError
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guide" / "analysing-a-run.md"
+QUEUE_CALLS = ("join", "state", "qsize", "empty", "full", "dead_letters", "retry_dead", "drop_dead", "clear", "delete")
 
 
 def parts_of(run: Run, op: str) -> pd.DataFrame:
@@ -140,7 +141,7 @@ def test_each_call_that_waits_or_has_steps_gets_one_row_under_its_own_name() -> 
             ("get", queue.get),
             ("claim", lambda: queue.claim(timeout_s=0)),
             ("claim_many", lambda: queue.claim_many(2, timeout_s=0)),
-            *((name, getattr(queue, name)) for name in ("join", "dead_letters", "retry_dead", "clear", "delete")),
+            *((name, getattr(queue, name)) for name in QUEUE_CALLS),
             ("transact", lambda: store.transact(lambda tx: tx.get("k"))),
             ("wait_for", lambda: store.wait_for("k")),
             ("watch", lambda: store.watch("k").close()),
@@ -157,6 +158,69 @@ def test_each_call_that_waits_or_has_steps_gets_one_row_under_its_own_name() -> 
     assert (spans["status"] == "ok").all()
     assert ops.loc[~ops["span_id"].isin(spans["span_id"]), "op"].tolist() == ["put", "grant_lease"]
     assert len(parts_of(sim.run, "run")) == 1
+
+
+def test_the_calls_of_coroutines_get_the_same_rows() -> None:
+    async def program() -> None:
+        aio = store.aio
+        queue = aio.queue("q")
+        await aio.put("k", 1)
+        async with aio.span("job"), aio.lock("l"):
+            await aio.barrier("b", parties=1).wait()
+            await aio.rate_limiter("r", per_s=5).take()
+            await queue.put(1)
+            claim = await queue.claim()
+            assert claim is not None
+            await claim.ack()
+            for name in QUEUE_CALLS:
+                await getattr(queue, name)()
+            await aio.transact(lambda tx: tx.get("k"))
+            async with aio.transaction() as tx:
+                await tx.get("k")
+            await aio.wait_for("k")
+            assert [key async for key, _ in aio.scan_iter()] == ["k"]
+            await aio.election("e").run(lambda term: asyncio.sleep(0))
+            await aio.delete_prefix("k")
+
+    with simulate() as sim:
+        store = sim.connect()
+        sim.gather(program())
+    spans = sim.run.spans
+    assert spans.loc[spans["parent_id"] == spans["span_id"][0], "op"].tolist() == [
+        *("acquire", "wait", "take", "put", "claim", "ack", *QUEUE_CALLS),
+        *("transact", "transaction", "wait_for", "scan_iter", "run", "delete_prefix", "release"),
+    ]
+    assert parts_of(sim.run, "job")["own_code_ms"].item() < 0.1
+
+
+def test_a_due_time_applies_to_the_outermost_spans_of_its_block() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        sim.sleep(1)
+        with store.span("worker"), sim.due_at(sim.now_s - 0.3), store.span("job"):
+            store.queue("q").put(1)
+    assert [round(parts_of(sim.run, op)["sent_late_ms"].item()) for op in ("worker", "job", "put")] == [0, 300, 0]
+
+
+def test_a_span_that_begins_together_with_the_span_around_it_is_still_inside() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        with store.span("job"), pytest.raises(kv.Timeout):
+            store.wait_for("k", timeout_s=1)
+    sim.run.spans["t_invoke"] = sim.run.spans["t_invoke"].min()
+    assert parts_of(sim.run, "job")["cause"].item() == "watch wait"
+
+
+def test_a_wait_whose_coroutine_is_destroyed_has_not_succeeded() -> None:
+    async def program() -> None:
+        waiting = store.aio.wait_for("k")
+        waiting.send(None)
+        waiting.close()
+
+    with simulate() as sim:
+        store = sim.connect()
+        sim.gather(program())
+    assert sim.run.spans[["status", "error"]].to_numpy().tolist() == [["unknown", "GeneratorExit"]]
 
 
 def test_each_kind_of_wait_has_its_own_part() -> None:
