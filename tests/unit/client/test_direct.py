@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from typing import cast
+from typing import Any, cast
 from unittest import mock
 
 import pytest
@@ -138,6 +138,19 @@ class TestALoneCaller:
         with mock.patch.object(caller.client, "_wake") as wake:
             caller.put()
         assert not wake.called
+
+    @pytest.mark.parametrize("caller", [FakeServers], indirect=True)
+    def test_the_write_of_an_exiting_worker_counts_as_unfinished_before_it_is_sent(self, caller: Caller) -> None:
+        seen, begin = [], caller.servers.begin
+
+        def noting_begin(*call: Any) -> bool:
+            seen.append(caller.client.has_unfinished_writes)
+            return begin(*call)
+
+        with mock.patch.multiple(caller.servers, begin=noting_begin, reachable_at_exit=caller.servers.members):
+            caller.put()
+        assert seen == [True]
+        caller.assert_each_applied_once()
 
     @pytest.mark.long
     def test_locks_and_queues_also_bypass_the_batcher(self) -> None:
