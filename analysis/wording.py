@@ -150,11 +150,11 @@ def counted(count: int, what: str, plural: str = "") -> str:
 
 
 def kinds_of(ops: pd.DataFrame) -> str:
-    """Says which operations a figure shows: "put operations", "get and put operations", "operations of 5 kinds"."""
-    kinds = sorted(map(str, ops["op"].dropna().unique())) if "op" in ops else []
+    """Says which operations a figure shows: "put operations", or "get and put operations". Of many kinds, it names
+    the most frequent: "get, put and other operations"."""
+    kinds = [str(kind) for kind, count in ops["op"].value_counts().items() if count] if "op" in ops else []
+    kinds = sorted(kinds) if len(kinds) <= KINDS_NAMED_MAX else [*sorted(kinds[: KINDS_NAMED_MAX - 1]), "other"]
     what = "spans" if "marked" in ops else "operations"
-    if len(kinds) > KINDS_NAMED_MAX:
-        return f"{what} of {len(kinds)} kinds"
     return f"{' and '.join(filter(None, [', '.join(kinds[:-1]), *kinds[-1:]]))} {what}".lstrip()
 
 

@@ -129,7 +129,8 @@ class RunVerdict:
         contradict real time. The frame is empty if there is no violation."""
         rows = [row for verdict in self.illegal for row in verdict.rows()] + [call.row() for call in self.order.calls]
         found = pd.DataFrame({(row["op_id"], row["key"]): row for row in rows}.values())
-        return found.astype({name: "Int64" for name in ("if_version", "t_return") if name in found})
+        dtypes = {"value": "string", "if_version": "Int64", "t_return": "Int64"}
+        return found.astype(dtypes) if rows else found
 
     def document(self) -> dict[str, Any]:
         return {

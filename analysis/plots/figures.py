@@ -100,6 +100,7 @@ LINE_CHARACTERS: Final = 160
 LAG_AXIS_MIN: Final = 20
 """The minimum height of the lag axis, in entries. A lag of a few entries is normal, and should look small."""
 LEGEND_ROWS_MAX: Final = 12
+TAILS_NAMED_MAX: Final = 20
 LEGEND_CHARACTERS: Final = 45
 LEGEND: Final[dict[str, Any]] = {
     "loc": "upper left",
@@ -555,8 +556,8 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: list[str], styles: Mapping[Any, dic
     axes.set_title(title, loc="left", fontsize=10)
     if handles := axes.get_legend_handles_labels()[0]:
         # Beside the plot, because a line that levels off at its failures may cross any corner.
-        cut = f"the first {LEGEND_ROWS_MAX} of {len(handles):,}" if len(handles) > LEGEND_ROWS_MAX else None
-        axes.legend(handles=handles[:LEGEND_ROWS_MAX], title=cut, title_fontsize=8, **LEGEND)
+        cut = f"the first {TAILS_NAMED_MAX} of {len(handles):,}" if len(handles) > TAILS_NAMED_MAX else None
+        axes.legend(handles=handles[:TAILS_NAMED_MAX], title=cut, title_fontsize=8, **LEGEND)
     return axes
 
 

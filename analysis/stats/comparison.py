@@ -4,7 +4,8 @@ It does not check that both runs had the same machine and settings.
 
 Each quantile has the confidence interval of `summary` (confidence.py). The interval of the ratio follows from the two,
 by Zou and Donner's MOVER on their logarithms. A difference must also hold if all rows of the table share the
-significance level (Bonferroni), so that two runs of the same setup differ in no row in 95 of 100 tables.
+significance level (Bonferroni), so that two runs of the same setup differ in no row in 95 of 100 tables. Below five
+runs a side, it must be 1.4 times as large again, because one slow spell may cover several blocks of a run.
 
 An interval that contains 1 does not show that the runs are alike: 0.5 to 60 contains 1 too. So "no change" needs an
 interval within `TOLERANCE`, and a wider interval means "cannot tell".
@@ -30,7 +31,7 @@ from raft_actors.analysis.stats.confidence import (
     RUNS_MIN,
     SECONDS_MIN,
     Estimate,
-    Samples,
+    GroupedLatencies,
     normal,
     stable_order,
     student,
@@ -94,7 +95,7 @@ def compare(
         one: The baseline: a run, its `ops`, or those of several runs from `concat`.
         other: What is compared with it, in any of these forms.
         by: The column or columns to group by, as in `summary`. By default "op", and for two sweeps "fault" too: if both
-            sides have the same two or more sets of faults, each for five seconds or more.
+            sides have the same two or more sets of faults, each for five seconds or more in all runs together.
         quantiles: The quantiles, each from 0 to 1.
 
     Raises:
@@ -130,8 +131,8 @@ def _default_grouping(*sources: Run | pd.DataFrame) -> list[str]:
     for ops in (frame_of(source, "ops", "t_invoke") for source in sources):
         if "fault" not in ops:
             return ["op"]
-        seconds = (ops["t_invoke"] // 10**9).groupby(ops["fault"], observed=True).nunique()
-        seconds = seconds.drop(NO_FAULT, errors="ignore")
+        busy = ops.filter(["run", "fault"]).assign(second=ops["t_invoke"] // 10**9).drop_duplicates()
+        seconds = busy.groupby("fault", observed=True).size().drop(NO_FAULT, errors="ignore")
         if len(seconds) < 2 or seconds.min() < SECONDS_MIN:
             return ["op"]
         steps.append({*seconds.index})
@@ -208,15 +209,17 @@ def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float])
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
     for name in by:
         if count := (ops[name].isna() & is_failure(ops)).sum():
+            is_stored = name in frame_of(run, "ops")  # unlike a parameter of the faults
+            way = f"pass `run.ops.dropna(subset={name!r})`" if is_stored else "by='fault'"
             raise ConfigError(
                 f"{count:,} operations failed and have no {name!r}, so the comparison would leave them out: compare "
-                f"by='op', or pass `run.ops.dropna(subset={name!r})`"
+                f"by='op', or {way}"
             )
     ops = selected(ops, ops[by].notna().all(axis="columns") & ranked_latencies(ops).notna())
     groups, outages = ops.groupby(by, observed=True), _outages(run)
     keys, numbers = groups.size().index.to_frame().itertuples(index=False, name=None), groups.ngroup().to_numpy()
     ranked = ranked_latencies(ops).clip(lower=LATENCY_MS_MIN).to_numpy("float64")
-    samples = Samples(ops, ranked, numbers, len(np.bincount(numbers)))
+    samples = GroupedLatencies(ops, ranked, numbers, len(np.bincount(numbers)))
     estimates = {share: np.column_stack(samples.estimate(share)).tolist() for share in quantiles}
     failed_errors = samples.count_error(np.isinf(samples.latencies))
     met = _first_met(ops, outages) if outages else np.full(len(ops), -1)

@@ -63,7 +63,7 @@ def stable_order(groups: Any) -> Any:
     return np.argsort(groups.astype(np.min_scalar_type(groups.max(initial=0))), kind="stable")  # a radix sort
 
 
-class Samples:
+class GroupedLatencies:
     """The latencies of all groups at once: a loop would take seconds for the 100,000 groups of `by="key"`.
 
     `latencies` and `groups` are arrays in the order of `ops`. A failure's latency is infinite, and NaN is left out.

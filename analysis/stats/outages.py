@@ -21,6 +21,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, frame_of, reject_several_runs, require_run
+from raft_actors.analysis.frame_builder import NodeNames
 from raft_actors.analysis.frames import detail, events_of, rows_with, typed_table
 from raft_actors.analysis.run import Run, cached, trimmed_until_ns, with_cache
 from raft_actors.analysis.stats.disturbances import WARNING, warnings_of_gaps
@@ -142,7 +143,8 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
                 **gaps.longest(start + 1, period_end),  # a gap that ended with the fault's start is not its gap
             }
         )
-    return _table(run, [row for row in rows if _has_operations(run, row["t_start"])], OF_FAULT)
+    table = _table(run, [row for row in rows if _has_operations(run, row["t_start"])], OF_FAULT)
+    return table.assign(target=NodeNames(table["target"], run.faults["target"].astype("category").cat.categories))
 
 
 def distributions(costs: pd.DataFrame) -> pd.DataFrame:

@@ -18,7 +18,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors import Durations, analysis, simulate
-from raft_actors.analysis.stats.confidence import RUNS_MIN, Samples
+from raft_actors.analysis.stats.confidence import RUNS_MIN, GroupedLatencies
 from raft_actors.analysis.stats.summary import QUANTILES, quantiles_by
 from tests.benchmarks.figures import Figure
 
@@ -26,6 +26,7 @@ PUTS: Final = 1000
 DRAWS: Final = 200
 WIDTHS: Final = {"one run": {"p50": 8, "p90": 11, "p99": 37}, "five seeds": {"p50": 3, "p90": 6, "p99": 20}}
 """The median widths, in % of the value, with which the method was chosen. An interval may be a quarter wider."""
+DIFFERENCES: Final = ["slower", "faster", "more failures", "fewer failures", "outage"]
 COLUMNS: Final = ["op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error"]
 
 
@@ -85,7 +86,8 @@ def run_intervals(seeds: Sequence[int], say: Callable[[str], None]) -> Iterator[
     claims, found = [], []
     for each in draws:
         one, other = (ops[ops["run"].isin(half)] for half in (each[:RUNS_MIN], each[RUNS_MIN:]))
-        claims.append(analysis.compare(one, other, by="condition")["verdict"].isin(["slower", "faster"]).any())
+        verdicts = analysis.compare(one, other, by="condition")[["verdict", "failure_verdict"]]
+        claims.append(verdicts.isin(DIFFERENCES).any(axis=None))
         table = analysis.compare(one, other.assign(latency_ms=1.2 * other["latency_ms"]), by="condition")
         found += list(table.loc[table["quantile"] == 0.5, "verdict"] == "slower")
     yield Figure(name="equal sweeps: tables that claim a difference", value=_percent(claims), unit="%", at_most=5)
@@ -117,6 +119,6 @@ def _cost_s(rows: int = 1_000_000) -> float:
         began_s = time.process_time()
         quantiles_by(latencies, groups, 4)
         between_s = time.process_time()
-        list(map(Samples(ops, latencies, groups, 4).estimate, QUANTILES.values()))
+        list(map(GroupedLatencies(ops, latencies, groups, 4).estimate, QUANTILES.values()))
         costs_s.append(time.process_time() - between_s - (between_s - began_s))
     return float(np.median(costs_s))

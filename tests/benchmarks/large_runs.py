@@ -272,7 +272,7 @@ def measure_load(path: Path) -> dict[str, float]:
 
 
 def measure_small(report: Path) -> dict[str, float]:
-    """Analyses the README's experiment. The first load also imports, so the median leaves it out."""
+    """Analyses a sweep of 600 puts. The first load also imports, so the median leaves it out."""
     loads_s = []
     for _ in range(3):
         with raft_actors.simulate(members=3, seed=1) as sim:

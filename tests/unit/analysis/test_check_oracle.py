@@ -10,10 +10,12 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache
+from io import BytesIO
 from itertools import permutations
 from random import Random
 from typing import Any, Final, TypeAlias
 
+import pandas as pd
 import pytest
 
 from raft_actors import analysis
@@ -386,6 +388,11 @@ def test_an_ok_that_rests_on_sizes_alone_is_unknown_and_names_the_cure(hiding: l
 def test_answers_without_versions_are_unknown_and_the_column_is_named(history: list[Asked], columns: Row) -> None:
     verdict = verdict_of(in_turn(*history), version=None, **columns)
     assert (verdict.judgement, "the column version" in verdict.reasons[0]) == (Judgement.UNKNOWN, True)
+
+
+def test_the_failing_rows_survive_to_parquet() -> None:
+    rows = verdict_of(in_turn(write("put", "a", 1), get("b", 1))).failing_rows()
+    assert pd.read_parquet(BytesIO(rows.to_parquet()))["value"].count() == 1
 
 
 def test_the_limits_say_that_sums_are_not_checked() -> None:

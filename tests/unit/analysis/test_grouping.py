@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from raft_actors import analysis, simulate
 from raft_actors.analysis.__main__ import main
 from raft_actors.analysis.run import Run
+from raft_actors.errors import Timeout
 from raft_actors.recording.schema import FRAMES
 from tests.support.analysis.runs import legend_of
 
@@ -68,6 +69,27 @@ def test_two_sweeps_are_compared_step_by_step(run: Run) -> None:
     assert CliRunner().invoke(main, ["compare", str(run.path), str(run.path), "--by", "nothing"]).exit_code == 2
 
 
+def test_short_steps_are_compared_step_by_step_if_they_are_repeated(run: Run) -> None:
+    def first_seconds(ops: pd.DataFrame) -> pd.DataFrame:
+        return ops.groupby(["run", "fault"], observed=True).head(4)
+
+    once, often = (first_seconds(analysis.concat(dict.fromkeys(range(count), run))) for count in (1, 5))
+    assert ["fault" in analysis.compare(each, each) for each in (once, often)] == [False, True]
+
+
+def test_failures_without_a_parameter_are_not_left_out_of_a_comparison() -> None:
+    with simulate() as sim:
+        store = sim.connect()
+        with store.mark_step(rate=10):
+            store.put("k", 1)
+        sim.faults.drop(request=1)
+        with pytest.raises(Timeout):
+            store.put("k", 2, timeout_s=1)
+    with pytest.raises(analysis.ConfigError, match=r"have no 'step_rate'.* or by='fault'$"):
+        analysis.compare(sim.run, sim.run, by="step_rate")
+    assert analysis.compare(sim.run, sim.run, by="fault")["one_failed_share"].max() == 1
+
+
 def test_joined_runs_are_explained_like_each_of_them(run: Run, joined: pd.DataFrame) -> None:
     found = analysis.explain(joined.query("members == 5 and op == 'put'")).reset_index(drop=True)
     pd.testing.assert_frame_equal(found, analysis.explain(run)[run.ops["op"] == "put"].reset_index(drop=True))
@@ -88,6 +110,11 @@ def test_a_figure_says_which_operations_it_shows(run: Run, name: str) -> None:
     assert " put operations" in title
 
 
+def test_a_figure_of_many_kinds_of_operations_names_the_most_frequent(run: Run) -> None:
+    ops = run.ops.assign(op=["add", "scan", *["put", "get"] * (len(run.ops) // 2 - 1)])
+    assert analysis.plot_tail(ops, "fault", ax=axes()).get_title("left").endswith("of get, put and other operations")
+
+
 def test_the_legend_of_a_tail_covers_no_line(run: Run) -> None:
     drawn = analysis.plot_tail(run, ["op", "fault"], ax=axes())
     assert not drawn.get_legend().get_window_extent().overlaps(drawn.get_window_extent())  # type: ignore[union-attr]
@@ -106,6 +133,16 @@ def test_every_frame_survives_to_parquet(run: Run) -> None:
     for frame in frames_of(run):
         read = pd.read_parquet(BytesIO(frame.to_parquet()))
         assert read.astype(str).to_numpy().tolist() == frame.astype(str).to_numpy().tolist()
+
+
+def test_the_costs_of_faults_of_members_and_of_links_survive_to_parquet() -> None:
+    with simulate() as sim:
+        sim.faults.kill(0)
+        sim.faults.drop(request=0.01)
+        sim.connect().put("k", 1)
+    costs = analysis.unavailability(sim.run)
+    assert costs["target"].tolist() == [0, "*->*"]
+    assert pd.read_parquet(BytesIO(costs.to_parquet()))["target"].tolist() == ["0", "*->*"]
 
 
 def test_the_files_of_a_closed_run_name_the_faults(run: Run) -> None:

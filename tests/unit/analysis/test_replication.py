@@ -209,7 +209,7 @@ class TestFramesFitTogether:
     def test_several_runs_in_one_frame(self, run: analysis.Run) -> None:
         both = analysis.concat({"before": run, "after": run})
         assert both.groupby("run", observed=True).size().to_dict() == {"before": 3, "after": 3}
-        assert both.dtypes.drop("run").equals(run.ops.dtypes)
+        assert both.dtypes.drop(["run", "phase"]).equals(run.ops.dtypes)
         assert analysis.concat({"a": run}, "rpcs")["src"].tolist() == ["c", 0]
         with pytest.raises(ValueError, match="at least one run"):
             analysis.concat({})
