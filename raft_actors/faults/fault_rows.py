@@ -36,8 +36,9 @@ class FaultRows:
         self._offsets_ns: dict[str, int] = {}
         """By `Fault.first_id`: the run's clock minus ours. All rows of a fault and of its rest use one offset, so that
         they sort in order and leave no gap."""
-        self._offsets_at_ends_ns: dict[int | None, int] = {}
-        """By `Fault.ended_ns`. A fault that replaces another takes over its offset, or their rows might overlap."""
+        self._ends_ns: dict[int, int] = {}
+        """By `Fault.ended_ns`: that time on the run's clock. Faults that end or begin at one time share it, or a fault
+        might overlap with those that it replaces."""
         self._writing = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -55,11 +56,7 @@ class FaultRows:
                 while self._changed() and (recorder := await asyncio.to_thread(find)):
                     for fault in self._changed():
                         self._written[fault.fault_id] = _version(fault)
-                        offset_ns = self._offsets_at_ends_ns.get(fault.began_ns, recorder.now_ns() - now_ns())
-                        offset_ns = self._offsets_ns.setdefault(fault.first_id, offset_ns)
-                        self._offsets_at_ends_ns[fault.ended_ns] = offset_ns
-                        t_end = None if fault.ended_ns is None else fault.ended_ns + offset_ns
-                        recorder.record("faults", fault.row() | {"t_start": fault.began_ns + offset_ns, "t_end": t_end})
+                        recorder.record("faults", fault.row() | self._times(fault, recorder.now_ns() - now_ns()))
                     await asyncio.to_thread(recorder.flush)
             except (RaftActorsError, RayError) as failure:
                 LOG.warning(
@@ -67,6 +64,15 @@ class FaultRows:
                     self._group,
                     failure,
                 )
+
+    def _times(self, fault: Fault, measured_ns: int) -> dict[str, int | None]:
+        """Returns the fault's start and end on the run's clock, which seems to be `measured_ns` ahead of ours."""
+        began_ns, ended_ns = fault.began_ns, fault.ended_ns
+        inherited_ns = self._ends_ns.get(began_ns, began_ns + measured_ns) - began_ns
+        offset_ns = self._offsets_ns.setdefault(fault.first_id, inherited_ns)
+        t_start = self._ends_ns.get(began_ns, began_ns + offset_ns)
+        t_end = None if ended_ns is None else max(t_start, self._ends_ns.setdefault(ended_ns, ended_ns + offset_ns))
+        return {"t_start": t_start, "t_end": t_end}
 
     def _changed(self) -> list[Fault]:
         return [fault for fault in self._fault_log.faults if self._written.get(fault.fault_id) != _version(fault)]
