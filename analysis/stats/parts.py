@@ -66,6 +66,8 @@ WAITS: Final = ("sent late", "client queue", "server queue")
 """The parts that pass the blame on to what the operation has waited for."""
 SLOW_FACTOR: Final = 5
 """A call that takes this many times its client's usual latency can be the cause of later calls' lateness."""
+SCHEDULE_CALLS: Final = 50
+"""A schedule's pace at a call is the mean over this many calls on each side."""
 USUAL_COUNT_MIN: Final = 10
 """A kind of operation that a client has made this often has a usual latency of its own."""
 UNSEEN_STALL_NS: Final = 500_000_000
@@ -349,7 +351,8 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: An
 
 def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
     """A driver that waits for each answer is late after a slow call. So the slow calls that have ended since a client
-    was last on time share its lateness, but each takes no more than it has lasted."""
+    was last on time share its lateness, but each takes no more than it has lasted. With a slow disk, no call is
+    slower than usual. So a usual call takes a share too: the time by which it has overrun the schedule."""
     late_ms, others = weights[0], weights[1:]
     took_ms, causes = pd.Series(others.sum(axis=0), ops.index), others.argmax(axis=0)
     of_client = took_ms.groupby(ops["client"], observed=True)
@@ -359,6 +362,8 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
     slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
     due_ns, invoked_ns, returned_ns = (_floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
     for rows in map(np.asarray, of_client.indices.values()):
+        if len(due := rows[~np.isnan(due_ns[rows])]) > 1:
+            slow_ms[due] = np.fmax(slow_ms[due], _overrun_ms(due_ns[due], invoked_ns[due], returned_ns[due]))
         if not slow_ms[rows].any():
             continue
         # These positions in `by_return` count the calls that had ended at each due time, and at each invocation.
@@ -371,6 +376,17 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
         passed_ms = ahead_ms * np.minimum(1, late_ms[rows] / np.maximum(ahead_ms.sum(axis=0), 1e-9))
         others[np.ix_(blamed, rows)] += passed_ms
         late_ms[rows] -= passed_ms.sum(axis=0)
+
+
+def _overrun_ms(due_ns: Any, invoked_ns: Any, returned_ns: Any) -> Any:
+    """Returns by how much each of a client's calls delays its schedule. The driver's threads, which are as many as it
+    has had calls in flight, share a call's time, and the schedule allows the time between two due times."""
+    starts, ends, schedule = np.sort(invoked_ns), np.sort(returned_ns), np.sort(due_ns)
+    in_flight_max = (np.arange(1, len(starts) + 1) - ends.searchsorted(starts, "right")).max(initial=1)
+    positions, reach = schedule.searchsorted(due_ns), max(SCHEDULE_CALLS, in_flight_max)
+    first, last = np.maximum(positions - reach, 0), np.minimum(positions + reach, len(schedule) - 1)
+    allowed_ns = (schedule[last] - schedule[first]) / (last - first)
+    return ((returned_ns - invoked_ns) / in_flight_max - allowed_ns) / 1e6
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------

@@ -300,9 +300,51 @@ def test_lateness_has_the_cause_of_the_slow_call_before(kind: str, op: str, memb
     assert (len(late) > 30, {*late["cause"]}) == (True, {"no leader"})
 
 
-@pytest.mark.parametrize(("per_s", "sleep_s"), [(50, 1), (1000, 0)], ids=["sleeps", "asks for too much"])
-def test_a_driver_that_is_late_by_itself_has_sent_late(per_s: float, sleep_s: float) -> None:
-    late = driven(per_s, lambda sim: sim.sleep(sleep_s)).query("latency_ms > 30")
+def test_a_driver_that_asks_for_too_much_is_late_because_of_its_calls() -> None:
+    late = driven(1000, lambda _: None).query("latency_ms > 30")
+    assert (len(late) > 30, {*late["cause"]} <= {"client network", "member network"}) == (True, True)
+
+
+@pytest.mark.parametrize("threads", [1, 8])
+@pytest.mark.parametrize(
+    ("disk_ms", "pause_s", "work_s", "cause"),
+    [(40, 0, 0, "disk"), (0, 1, 0, "sent late"), (0, 0, 0.03, "sent late"), (20, 0, 0.2, "sent late")],
+    ids=["slow disks", "sleeps once", "works too long", "works far longer than slow disks"],
+)
+def test_a_blocking_driver_is_late_because_of_steadily_slow_calls_or_by_itself(
+    threads: int, disk_ms: int, pause_s: float, work_s: float, cause: str
+) -> None:
+    async def drive(key: str) -> None:
+        for number in range(60):
+            due_s = began_s + number / 50
+            await asyncio.sleep(max(work_s, due_s - sim.now_s, pause_s if number == 10 else 0))
+            with sim.due_at(due_s):
+                await store.aio.put(key, number)
+
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        for member in range(3):
+            sim.faults.slow_disk(member, disk_ms)
+        began_s = sim.now_s
+        sim.gather(*(sim.spawn(drive(f"k{number}")) for number in range(threads)))
+    late = explained(sim.run).query("sent_late_ms > 200")
+    assert (len(late) > 30, {*late["cause"]}) == (True, {cause})
+
+
+def test_a_driver_that_waits_for_no_answer_is_late_by_itself_although_its_calls_are_slow() -> None:
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        store.put("k", 0)
+        for member in range(3):
+            sim.faults.slow_disk(member, 40)
+        began_s = sim.now_s
+        for number in range(100):
+            sim.sleep(0.03)
+            with sim.due_at(began_s + number / 50):
+                future = store.submit_put(f"k{number}", 0)
+        future.result()
+    late = explained(sim.run).query("sent_late_ms > 200")
     assert (len(late) > 30, {*late["cause"]}) == (True, {"sent late"})
 
 
