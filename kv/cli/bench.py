@@ -1,16 +1,17 @@
 """`raft-kv bench`: measures a running store's throughput and latency, as seen from the machine that runs the command.
 
 With a fault or several rates, the command runs an experiment on a store of its own instead (bench_faults.py): on
-Ray (bench_ray.py), or in virtual time for one seed or many (bench_seeds.py). bench_load.py makes the load.
+Ray (bench_ray.py) or in virtual time, once or repeatedly (bench_seeds.py). bench_load.py makes the load.
 """
 
 from __future__ import annotations
 
 import math
 import secrets
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,7 @@ from raft_actors.kv.cli.bench_load import (
     Measured,
     PlannedCall,
     keys_for,
+    length_s,
     load,
     play,
     prepare_replay,
@@ -45,7 +47,8 @@ QUANTILES: Final = {"p50_ms": 0.5, "p99_ms": 0.99, "max_ms": 1.0}
 COLUMNS: Final = ("load", "operation", "per_s", *QUANTILES, "failed", "failed_share")
 EXPERIMENT_OPTIONS: Final = frozenset(
     {"workloads", "rate", "seconds", "value_bytes", "drop", "delay", "kill_leader", "members", "raft", "timeout"}
-) | {"chaos"}
+) | {"chaos", "replay"}
+REPLAYED_PREFIX: Final = "replay/"
 DELAY_MS_MAX: Final = 10_000
 KILLS_MAX: Final = 10_000
 SEEDS_MAX: Final = 1_000
@@ -115,7 +118,8 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--replay",
     type=LocalPath(path_type=Path),
     help="Instead of a workload, replay the operations of a recorded run with their keys, timing and sizes. Keys that "
-    "the run only found are written first. Give the run's directory, from `raft-kv start --record-dir`.",
+    "the run only found are written first. Give the run's directory, from `raft-kv start --record-dir`. In a fault "
+    "experiment, the replay begins again when it ends, and a step lasts for one replay unless --seconds is given.",
 )
 @click.option(
     "--seconds",
@@ -159,10 +163,12 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 )
 @click.option(
     "--members",
-    default=3,
+    metavar="N[,...]",
+    default="3",
     show_default=True,
-    type=click.IntRange(1, MEMBERS_MAX),
-    help="Number of members (replicas) of a fault experiment's store.",
+    callback=_list_of(int, lambda count: 1 <= count <= MEMBERS_MAX, f"numbers from 1 to {MEMBERS_MAX}, as in 3,5"),
+    help="Number of members (replicas) of a fault experiment's store. Several numbers, such as 3,5, repeat the "
+    "experiment with each.",
 )
 @click.option(
     "--raft",
@@ -184,7 +190,7 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     default=0,
     show_default=True,
     type=click.IntRange(0, SEED_MAX),
-    help="Seed of --chaos, or of a simulated experiment; with --seeds, the first one.",
+    help="Seed of an experiment's load and random faults, and of its simulation; with --seeds, the first one.",
 )
 @click.option(
     "--seeds",
@@ -192,8 +198,8 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     default=1,
     show_default=True,
     type=click.IntRange(1, SEEDS_MAX),
-    help="Repeat a simulated experiment with N seeds, and print the median and the range. The seeds run on all cores, "
-    "or as Ray tasks if --address is given.",
+    help="Repeat an experiment with N seeds, each on a new store. With 5 or more, the confidence intervals allow for "
+    "differences between runs. Simulated seeds run on all cores, or as Ray tasks if --address is given.",
 )
 @click.option(
     "--data-dir",
@@ -223,7 +229,7 @@ def bench(
     delay: Sequence[int],
     kill_leader: int | None,
     chaos: float | None,
-    members: int,
+    members: Sequence[int],
     raft: dict[str, int],
     simulate: bool,
     seed: int,
@@ -251,22 +257,30 @@ def bench(
       raft-kv bench --rate 100,400,1600 --delay 0,10
       raft-kv bench --kill-leader 20 --members 5 --raft heartbeat_interval_ms=50
       raft-kv bench --chaos 300 --seed 7
-      raft-kv bench --simulate --seeds 8 --drop 0,0.01,0.05,0.1
+      raft-kv bench --drop 0,0.05 --members 3,5 --seeds 5 --simulate
+      raft-kv bench --drop 0,0.05 --replay runs/RUN
     """
     context = click.get_current_context()
     experiment: Experiment
     rates = rate or [EXPERIMENT_RATE]
     if simulate:
         _check_simulation(context, rates, has_fault=bool(drop or delay or kill_leader or chaos))
-    elif chaos is None:
-        _reject(context, ("seeds",), "applies only with --simulate")
-        _reject(context, ("seed",), "applies only with --simulate or --chaos")
+    of_the_run = "cannot be combined with --replay, which takes its load from the run"
+    if replay is not None:
+        _reject(context, ("rate", "workloads", "outstanding", "value_bytes"), of_the_run)
+    replayed: list[PlannedCall] = []
+    if replay is not None and (drop or delay or kill_leader or chaos):
+        replayed = _recorded(replay, REPLAYED_PREFIX)
+        seconds = seconds or length_s(replayed)
+        rates = [float(f"{len(replayed) / length_s(replayed):.3g}")]
     if chaos is not None:
         _reject(context, ("drop", "delay", "kill_leader", "seconds", "seeds"), "cannot be combined with --chaos")
         if workloads:
             raise click.UsageError("--chaos has a load of its own, with a writer and a reader. Leave --workload out.")
         if len(rates) > 1:
             raise click.UsageError("--chaos takes one --rate. Run the command once for each.")
+        if len(members) > 1:
+            raise click.UsageError("--chaos takes one number of --members. Run the command once for each.")
         experiment = Chaos(chaos, rates[0])
         raft = {"snapshot_log_bytes": KILLS_SNAPSHOT_LOG_BYTES} | raft
     elif kill_leader is not None:
@@ -279,20 +293,19 @@ def bench(
         experiment = Sweep(rates, delay, drop, seconds or STEP_S)
     else:
         only_there = "applies only with --drop, --delay, --kill-leader, --chaos or several rates"
-        _reject(context, ("members", "raft", "data_dir", "record_dir"), only_there)
+        _reject(context, ("members", "raft", "data_dir", "record_dir", "seed", "seeds"), only_there)
         if replay is not None:
-            of_the_run = "cannot be combined with --replay, which takes its load from the run"
-            _reject(context, ("rate", "seconds", "workloads", "outstanding", "value_bytes"), of_the_run)
+            _reject(context, ("seconds",), of_the_run)
         one_rate = rate[0] if rate else None
         _measure(common, workloads or ("put", "get"), outstanding, one_rate, replay, seconds or LOAD_S, value_bytes)
         return
     _reject(context, ("name",), "does not apply to an experiment, which starts a store of its own")
-    _reject(context, ("outstanding", "replay"), "does not apply to an experiment, which sends at a fixed --rate")
+    _reject(context, ("outstanding",), "does not apply to an experiment, which sends at a fixed --rate")
     if len(workloads) > 1:
         raise click.UsageError("A fault experiment has one --workload. Run the command once for each.")
     setup = Setup(
         address=context.obj.get("address"),
-        members=members,
+        members=members[0],
         data_dir=data_dir,
         record_dir=record_dir,
         workload=workloads[0] if workloads else EXPERIMENT_WORKLOAD,
@@ -300,12 +313,28 @@ def bench(
         raft=RaftConfig(**raft),
         timeout_s=common.timeout_s,
         seed=seed,
-        command=_command_line(context) + (f" --seed {seed}" if chaos and not simulate else ""),
+        command=_command_line(context, members, seed, seeds),
+        replayed=replayed,
     )
     from raft_actors.kv.cli.bench_ray import run_on_ray
     from raft_actors.kv.cli.bench_seeds import run_seeds
 
-    context.exit(run_seeds(common, setup, experiment, seeds) if simulate else run_on_ray(common, setup, experiment))
+    # The numbers of members take turns, so that a machine that slows down meanwhile slows each of them.
+    setups = [
+        replace(setup, members=count, seed=each, command=_command_line(context, [count], each))
+        for each in range(seed, seed + seeds)
+        for count in dict.fromkeys(members)
+    ]
+    if len(setups) == 1 and not simulate:
+        context.exit(run_on_ray(common, setup, experiment))
+    context.exit(run_seeds(common, setups, experiment, setup.command, simulate=simulate))
+
+
+def _recorded(run: Path, prefix: str) -> list[PlannedCall]:
+    try:
+        return recorded(run, prefix)
+    except (RunError, ImportError) as rejection:
+        raise click.ClickException(str(rejection)) from rejection
 
 
 def _check_simulation(context: click.Context, rates: Sequence[float], *, has_fault: bool) -> None:
@@ -321,19 +350,22 @@ def _check_simulation(context: click.Context, rates: Sequence[float], *, has_fau
     _reject(context, ("data_dir",), "does not apply to a simulation, whose disks are in memory")
 
 
-def _command_line(context: click.Context) -> str:
-    """Returns the command with the options that define its experiment. Folders and the cluster's address are left out,
-    because a report is passed on. bench_seeds.py adds the options of a simulation."""
+def _command_line(context: click.Context, members: Sequence[int], seed: int, seeds: int = 1) -> str:
+    """Returns the command with the options that define its experiment. The folders for its output and the cluster's
+    address are left out, because a report is passed on."""
     given = {
         name: value
-        for name, value in context.params.items()
+        for name, value in (context.params | {"members": members}).items()
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
     given |= context.obj  # the options of all commands, such as --timeout, if they were given
     words = ["raft-kv bench"]
     for option in context.command.params:
         if option.name in EXPERIMENT_OPTIONS and option.name in given:
-            words += [f"{option.opts[0]} {text}" for text in _as_given(given[option.name])]
+            words += [f"{option.opts[0]} {shlex.quote(text)}" for text in _as_given(given[option.name])]
+    words += ["--simulate"] if "simulate" in given else []
+    words += [f"--seed {seed}"] if given.keys() & {"simulate", "chaos", "seed", "seeds"} else []
+    words += [f"--seeds {seeds}"] if seeds > 1 else []
     return " ".join(words)
 
 
@@ -367,11 +399,7 @@ def _measure(
     keys = keys_for(prefix, value_bytes)
     loads: list[tuple[str, Iterable[PlannedCall], int]] = []  # (name, calls, most calls in flight)
     if replay is not None:
-        try:
-            calls = recorded(replay, prefix)
-        except (RunError, ImportError) as rejection:
-            raise click.ClickException(str(rejection)) from rejection
-        seconds = math.inf
+        calls, seconds = _recorded(replay, prefix), math.inf
         loads.append((f"replay of {replay.name}", calls, OUTSTANDING_MAX))
     else:
         for name in workloads:

@@ -26,7 +26,17 @@ from raft_actors.analysis import wording
 from raft_actors.config import RaftConfig
 from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS
 from raft_actors.faults.random_lists import Entry, draw_series
-from raft_actors.kv.cli.bench_load import WORKLOADS, PlannedCall, keys_for, load, send_when_due
+from raft_actors.kv.cli.bench_load import (
+    WORKLOADS,
+    PlannedCall,
+    found_keys,
+    keys_for,
+    length_s,
+    load,
+    repeated,
+    send_all,
+    send_when_due,
+)
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -47,7 +57,7 @@ WARM_UP_ROUNDS: Final = 20
 PROGRESS_S: Final = 15.0
 NOT_INJECTED: Final[Sequence[Any]] = (None,)
 NOTES: Final = {
-    "rate": "rate: the operations that were due each second. per_s: those that were answered each second.",
+    "rate": "rate: all operations that were due each second. per_s: those of the row that were answered each second.",
     "delay_ms": "Each request and each reply was delayed, so a round trip took twice delay_ms.",
     "drop": "Whole calls were dropped, not packets.",
 }
@@ -72,13 +82,21 @@ class Setup:
     """Chooses the load's keys and the times of kills, and in a simulation everything else too."""
     command: str
     """The command line that repeats the experiment, for its report."""
+    replayed: Sequence[PlannedCall] = ()
+    """The calls of `--replay`, which take the place of the workload."""
 
     @property
     def keys(self) -> list[str]:
-        return keys_for("", self.value_bytes)
+        """The keys of the workload. A replay needs only one, to warm its clients up."""
+        return keys_for("", self.value_bytes)[: 1 if self.replayed else None]
 
     def calls(self, rate: float) -> Iterator[PlannedCall]:
+        if self.replayed:
+            return repeated(self.replayed, length_s(self.replayed))
         return load(WORKLOADS[self.workload], self.keys, self.value_bytes, rate, self.seed)
+
+    def on_replayed_keys(self, operation: str) -> list[PlannedCall]:
+        return [PlannedCall(operation, key) for key in dict.fromkeys(call.key for call in self.replayed)]
 
 
 class Backend(ABC):
@@ -180,6 +198,10 @@ class Sweep:
         for number, each in enumerate(steps, start=1):
             with backend.step(f"waiting for a whole store, before step {number}"):
                 wait_until_whole(backend, setup.members)
+            if number > 1 and setup.replayed:  # each step finds the same keys; the gets would show a lost write
+                with backend.step("resetting the keys"), backend.connect(SETUP_CLIENT, STALL_S) as store:
+                    for calls in (*map(setup.on_replayed_keys, ("get", "delete")), found_keys(setup.replayed)):
+                        send_all(store, calls)
             with backend.step(f"warming up the client of step {number}"):
                 store = connect(f"step-{number}")
                 _warm_up(store, setup)
@@ -213,16 +235,22 @@ class Sweep:
         """Explains the table."""
         notes = [NOTES[name] for name in self.swept]
         notes.append("Latency counts from the time at which an operation was due.")
+        notes.append("In brackets: the 95 % confidence interval, where the data give one.")
         notes.append('A failure ranks as slower than every answer. "-": among the failures, or too few operations.')
         return "\n".join(notes)
 
     def results(self, run: analysis.Run) -> Results:
-        table = analysis.summary(run, "fault", include_failed="as_slowest").rename(columns={"rate": "per_s"})
-        table = table.rename(columns={column: name for name, column in PARAMETERS.items()})
+        return Results(self.table(run), [])
+
+    def table(self, ops: Any, by: Sequence[str] = ()) -> Any:
+        """Returns a row for each step and kind of operation. `ops` is a run, or several from `concat`."""
+        table = analysis.summary(ops, [*by, "fault", "op"], include_failed="as_slowest")
+        table = table.rename(columns={"rate": "per_s"} | {column: name for name, column in PARAMETERS.items()})
         swept = [name for name in self.swept if name in table]  # Ctrl-C may have come before the first step
         answered = ["per_s"] if "rate" in swept else []
-        measures = ["count", *answered, "failed_share", "p50_ms", "p90_ms", "p99_ms", "max_ms"]
-        return Results(table[[*swept, *measures, "warning", "evidence"]], [])
+        percentiles = [f"{name}{end}_ms" for name in ("p50", "p90", "p99") for end in ("", "_low", "_high")]
+        measures = ["count", *answered, "failed_share", *percentiles, "max_ms"]
+        return table[[*by, *swept, "op", *measures, *table.filter(["warning", "evidence"])]]
 
 
 def _warm_up(store: kv.Client, setup: Setup) -> None:
@@ -301,6 +329,9 @@ class Chaos:
             checks = []
             for read_share, client in zip((0, 1), clients, strict=True):
                 calls = load(read_share, keys, setup.value_bytes, self.rate / 2, 2 * setup.seed + read_share)
+                if setup.replayed:
+                    own = [call for call in setup.replayed if (call.operation == "get") == read_share]
+                    calls = repeated(own, length_s(setup.replayed))
                 sending = send_when_due(client, takewhile(lambda _: not is_over, calls), backend.now_s)
                 checks.append(stack.enter_context(backend.in_background(sending)))
             try:
@@ -350,10 +381,12 @@ def conduct(experiment: Experiment, setup: Setup, backend: Backend, path: Path) 
         with backend.step("loading the keys"):
             setup_client = stack.enter_context(backend.connect(SETUP_CLIENT, STALL_S))
             setup_client.put_many(dict.fromkeys(setup.keys, "x" * setup.value_bytes))
+            send_all(setup_client, found_keys(setup.replayed))
         is_complete = backend.completes(partial(experiment.run, setup, backend, connect))
         with backend.step("reading the keys back"):
             backend.inject.heal()  # after Ctrl-C, a fault may be in force
             setup_client.get_many(setup.keys)
+            send_all(setup_client, setup.on_replayed_keys("get"))
             stack.close()
             return Recorded(path, is_complete, _failure_of_check(experiment, backend.inject))
 

@@ -110,19 +110,41 @@ def recorded(path: Path, prefix: str) -> list[PlannedCall]:
 def prepare_replay(store: kv.Client, calls: Iterable[PlannedCall], prefix: str) -> None:
     """Writes each key that the calls have found before they write it, with its recorded size. Also warms the client
     up, so that no measured call has to find the leader or to open a session."""
-    written, sizes = set[str](), {prefix: 1}  # the prefix is no recorded key
-    for call in calls:
-        if call.operation != "get":
-            written.add(call.key)
-        elif call.value_bytes and call.key not in written:
-            sizes.setdefault(call.key, call.value_bytes)
-    if len(sizes) > 1:
-        say(f"Writing the keys that the run has found in the store: {len(sizes) - 1:,}.")
-    keys, per_round = list(sizes), max(1, min(KEYS_MAX, DATA_BYTES_MAX // max(sizes.values())))
-    for start in range(0, len(keys), per_round):
-        for future in [store.submit_put(key, "x" * sizes[key]) for key in keys[start : start + per_round]]:
-            future.result()
+    if found := found_keys(calls):
+        say(f"Writing the keys that the run has found in the store: {len(found):,}.")
+    send_all(store, [PlannedCall("put", prefix, 1), *found])  # the prefix is no recorded key
     store.submit_get(prefix).result()
+
+
+def found_keys(calls: Iterable[PlannedCall]) -> list[PlannedCall]:
+    """Returns a put for each key that the calls have found before they write it, with its recorded size."""
+    written, puts = set[str](), list[PlannedCall]()
+    for call in calls:
+        if call.operation == "get" and call.value_bytes and call.key not in written:
+            puts.append(PlannedCall("put", call.key, call.value_bytes))
+        if call.operation != "get" or call.value_bytes:
+            written.add(call.key)
+    return puts
+
+
+def send_all(store: kv.Client, calls: Sequence[PlannedCall]) -> None:
+    """Sends the calls in rounds of a limited size, and waits for each. Raises the first failure."""
+    per_round = max(1, min(KEYS_MAX, DATA_BYTES_MAX // max([1, *(call.value_bytes for call in calls)])))
+    for start in range(0, len(calls), per_round):
+        for future in [SUBMITTERS[call.operation](store, call) for call in calls[start : start + per_round]]:
+            future.result()
+
+
+def length_s(calls: Sequence[PlannedCall]) -> float:
+    """Returns the seconds from the first recorded call until it is due again, one mean pause after the last. At least
+    1, or a short burst would become an endless flood."""
+    return max(1.0, (calls[-1].due_s or 0.0) * len(calls) / max(1, len(calls) - 1))
+
+
+def repeated(calls: Sequence[PlannedCall], every_s: float) -> Iterator[PlannedCall]:
+    """Yields recorded calls again and again."""
+    for turn in itertools.count() if calls else ():
+        yield from (call._replace(due_s=turn * every_s + (call.due_s or 0.0)) for call in calls)
 
 
 def send_when_due(store: kv.Client, calls: Iterable[PlannedCall], now_s: Callable[[], float]) -> Iterator[float]:

@@ -86,7 +86,13 @@ def run_on_ray(common: Common, setup: Setup, experiment: Experiment) -> int:
 
 
 def _record(setup: Setup, experiment: Experiment) -> Recorded:
-    name = fresh_name("bench")
+    with ray_for(setup, experiment) as data_dir:
+        return record_on_ray(setup, experiment, data_dir)
+
+
+@contextmanager
+def ray_for(setup: Setup, experiment: Experiment) -> Iterator[str]:
+    """Provides Ray for one store or several. Yields the directory for their data."""
     with unlogged(RUN_RECORDED), ExitStack() as stack:
         with step("starting Ray" if setup.address is None else "connecting to Ray"):
             data_dir = setup.data_dir or str(fresh_directory("bench"))
@@ -95,19 +101,26 @@ def _record(setup: Setup, experiment: Experiment) -> Recorded:
             if not isinstance(experiment, Sweep):  # Ray would explain each killed process in a long paragraph
                 stack.enter_context(reports_hidden(lambda report: DEATH_REPORT.search(report) is not None))
             stack.enter_context(ray_running(setup.address))
-            stack.enter_context(ended_afterwards(name))
+        yield data_dir
+        with step("cleaning up"):
+            stack.close()
+
+
+def record_on_ray(setup: Setup, experiment: Experiment, data_dir: str, destination: Path | None = None) -> Recorded:
+    """Runs the experiment on a new store, and removes that store. Then moves the run to `destination`, if given."""
+    name = fresh_name("bench")
+    with ended_afterwards(name):
         with step("starting the store", shows_progress=True):
             path = _start_store(name, setup, data_dir)
             load = "a writer and a reader" if isinstance(experiment, Chaos) else setup.workload
-            say(f"The load is {load}. The run is recorded in {path}")
+            say(f"The load is {'a replay' if setup.replayed else load}. The run is recorded in {destination or path}")
         with step("starting the fault injector"):
             backend = RayBackend(name, setup.timeout_s)
         recorded = conduct(experiment, setup, backend, path)
         with step("cleaning up"):
             backend.inject.close()
             kv.shutdown(name, delete_data=True)
-            stack.close()
-    return recorded
+            return recorded._replace(path=path.rename(destination)) if destination else recorded
 
 
 def _start_store(name: str, setup: Setup, data_dir: str) -> Path:

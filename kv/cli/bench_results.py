@@ -20,14 +20,14 @@ from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
 from raft_actors.kv.cli import demo_steps
-from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded, Sweep
+from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded, Setup, Sweep
 from raft_actors.kv.cli.demo_run import VERDICTS
 from raft_actors.kv.cli.options import Common, say
 
 REPORT: Final = "report.html"
 PACKAGES: Final = ("pandas", "pyarrow", "matplotlib")
 WORST_FIRST: Final = (Judgement.ILLEGAL, Judgement.UNKNOWN, Judgement.OK)
-PLOTTED: Final = ("fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
+PLOTTED: Final = ("op", "fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
 """The columns of `ops` that the figure of a sweep needs."""
 
 step: Final = partial(demo_steps.step, command="benchmark")
@@ -66,20 +66,23 @@ def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> 
 class SeedResults(NamedTuple):
     """The analysis of one of several seeds. It is small, because it leaves the process that has simulated the seed."""
 
+    members: int
     seed: int
     command: str
     """Repeats this seed alone."""
     table: Any
     plotted: Any
-    """What the figure needs: the `unavailability` of kills, or a sweep's run with nothing but some columns of `ops`."""
+    """What is pooled: the `unavailability` of kills, or a sweep's run with nothing but some columns of `ops`."""
     failures: tuple[int, int]
     """How many operations failed, and of how many."""
     warnings: list[str]
     judgement: Judgement
     ineffective: str | None
+    is_complete: bool
+    is_simulated: bool
 
 
-def analyse_seed(experiment: Experiment, recorded: Recorded, seed: int, command: str) -> SeedResults:
+def analyse_seed(experiment: Experiment, recorded: Recorded, setup: Setup) -> SeedResults:
     analysis.close_run(recorded.path)
     run = analysis.load_run(recorded.path)
     table, warnings = experiment.results(run)
@@ -93,58 +96,91 @@ def analyse_seed(experiment: Experiment, recorded: Recorded, seed: int, command:
     verdict = analysis.check_run(run)
     warnings += verdict.limits
     return SeedResults(
-        seed, command, table, plotted, _count_failures(run), warnings, verdict.judgement, recorded.ineffective
+        members=setup.members,
+        seed=setup.seed,
+        command=setup.command,
+        table=table,
+        plotted=plotted,
+        failures=_count_failures(run),
+        warnings=warnings,
+        judgement=verdict.judgement,
+        ineffective=recorded.ineffective,
+        is_complete=recorded.is_complete,
+        is_simulated=bool(run.meta.get("simulated")),
     )
 
 
 def show_seeds(
-    common: Common, experiment: Experiment, seeds: Sequence[SeedResults], planned: int, command: str, folder: Path
+    common: Common,
+    experiment: Experiment,
+    ended: Sequence[SeedResults],
+    planned: Sequence[Setup],
+    command: str,
+    folder: Path,
 ) -> int:
-    """Like `show_results`, for the median and the range of several seeds. The worst seed decides the exit code, which
-    is 1 if there are fewer seeds than `planned`."""
+    """Like `show_results`, for several runs. The worst decides the exit code, which is 1 if one has not ended."""
     from raft_actors.analysis.plots.seeds_report import write_seeds_report
+    from raft_actors.analysis.stats.confidence import RUNS_MIN
     from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
 
-    table = table_of_seeds([each.table for each in seeds])
+    by = ["members"] if len({each.members for each in planned}) > 1 else []
+    runs = sorted(ended, key=lambda each: (each.members, each.seed))
+    plotted = {(each.members, each.seed) if by else each.seed: each.plotted for each in runs}
+    seeds = wording.counted(len({each.seed for each in runs}), "seed")
+
+    def name_of(run: SeedResults) -> str:
+        return f"seed {run.seed} with {wording.counted(run.members, 'member')}" if by else f"seed {run.seed}"
+
+    if isinstance(experiment, Sweep):
+        table = experiment.table(analysis.concat(plotted, names=[*by, "seed"]), by)
+        joined = f"Each row pools the operations of {seeds}."
+        if len(runs) < RUNS_MIN * len({each.members for each in runs}):
+            joined += f" With fewer than {RUNS_MIN} seeds, the intervals leave out how much runs differ."
+    else:
+        table = table_of_seeds([each.table.assign(members=each.members)[[*by, *each.table]] for each in runs])
+        joined = f"The median of {seeds}, and in brackets their range, if they differ."
     _show_table(common, table, wording.table(with_ranges(table)))
-    failed, count = map(sum, zip(*(each.failures for each in seeds), strict=True))
+    failed, count = map(sum, zip(*(each.failures for each in runs), strict=True))
     notes = [
-        f"The median of {wording.counted(len(seeds), 'seed')}, and in brackets their range, if they differ.",
+        joined,
         experiment.note,
         _failures(failed, count),
-        *(f"Seed {each.seed}: {warning}" for each in seeds for warning in each.warnings),
-        *(f"Seed {each.seed}: {each.ineffective}" for each in seeds if each.ineffective is not None),
+        *(f"{name_of(each).capitalize()}: {warning}" for each in runs for warning in each.warnings),
+        *(f"{name_of(each).capitalize()}: {each.ineffective}" for each in runs if each.ineffective is not None),
     ]
-    if missing := planned - len(seeds):
-        notes.insert(0, f"Warning: {missing} of the {planned} seeds did not end, and the worst may be among them.")
-    worst = min(seeds, key=lambda each: WORST_FIRST.index(each.judgement))
-    verdict = _verdict_of_seeds(seeds, worst)
+    if missing := len(planned) - sum(each.is_complete for each in runs):
+        notes.insert(0, f"Warning: {missing} of the {len(planned)} runs did not end, and the worst may be among them.")
+    worst = min(runs, key=lambda each: WORST_FIRST.index(each.judgement))
+    verdict = "The history of each run is linearizable."
+    if worst.judgement is not Judgement.OK:
+        which = ", ".join(name_of(each) for each in runs if each.judgement is worst.judgement).capitalize()
+        verdict = f"{which}: {VERDICTS[worst.judgement]} To repeat {name_of(worst)}, run: {worst.command}"
     _explain(common, *notes, verdict)
-    rows = [{"seed": each.seed, "failed": each.failures[0], "check": each.judgement.value} for each in seeds]
-    plot = partial(_plot_seeds, experiment, {each.seed: each.plotted for each in seeds})
-    write_seeds_report(folder / REPORT, command, (worst.judgement, verdict), plot, table, " ".join(notes), rows)
+    rows = [
+        {"members": each.members, "seed": each.seed, "failed": each.failures[0], "check": each.judgement.value}
+        for each in runs
+    ]
+    plot = partial(_plot_seeds, experiment, plotted, [*by, "seed"], is_simulated=worst.is_simulated)
+    subtitle = wording.simulated(each.seed for each in runs if each.is_simulated)
+    write_seeds_report(
+        folder / REPORT, command, subtitle, (worst.judgement, verdict), plot, table, " ".join(notes), rows
+    )
     _explain(common, f"Report: {folder / REPORT}")
-    for each in seeds:
+    for each in runs:
         if each.ineffective is not None:
-            raise click.ClickException(f"With seed {each.seed}, {each.ineffective}")
+            raise click.ClickException(f"With {name_of(each)}, {each.ineffective}")
     return 1 if missing else OF_JUDGEMENT[worst.judgement.value]
 
 
-def _verdict_of_seeds(seeds: Sequence[SeedResults], worst: SeedResults) -> str:
-    if worst.judgement is Judgement.OK:
-        return "The history of each seed is linearizable."
-    which = ", ".join(str(each.seed) for each in seeds if each.judgement is worst.judgement)
-    return f"Seed {which}: {VERDICTS[worst.judgement]} For the report of seed {worst.seed}, run: {worst.command}"
-
-
-def _plot_seeds(experiment: Experiment, plotted: dict[int, Any]) -> Any:
+def _plot_seeds(experiment: Experiment, plotted: dict[Any, Any], names: list[str], *, is_simulated: bool) -> Any:
     from raft_actors.analysis.plots.seeds_report import plot_costs
 
     if isinstance(experiment, LeaderKills):
-        return plot_costs(plotted)
-    assert isinstance(experiment, Sweep), "--chaos takes one seed"
-    swept = "drop" if len(experiment.shares) >= len(experiment.delays_ms) else "delay_ms"
-    return analysis.plot_sweep(analysis.concat(plotted, names=["seed"]), PARAMETERS[swept])
+        return plot_costs(plotted, names, is_simulated=is_simulated)
+    assert isinstance(experiment, Sweep), "--chaos has one run"
+    steps = {"drop": experiment.shares, "delay_ms": experiment.delays_ms, "rate": experiment.rates}
+    swept = max(experiment.swept[::-1], key=lambda name: len(steps[name]))
+    return analysis.plot_sweep(analysis.concat(plotted, names=names), PARAMETERS[swept])
 
 
 def _count_failures(run: analysis.Run) -> tuple[int, int]:

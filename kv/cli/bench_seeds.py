@@ -1,7 +1,9 @@
-"""`raft-kv bench --simulate`: runs an experiment for each seed, in this process, on all cores, or as Ray tasks.
+"""Repeats an experiment of `raft-kv bench` for each seed and each number of members.
 
-Wherever a seed runs, it records into a temporary directory, and returns the files of its run. So the runs of Ray's
-tasks reach this machine, and an interrupted seed leaves nothing in --record-dir.
+On Ray, the stores run one after another, because they would disturb each other. Simulations run in this process, on
+all cores, or as Ray tasks. Wherever a simulated seed runs, it records into a temporary directory, and returns the
+files of its run. So the runs of Ray's tasks reach this machine, and an interrupted seed leaves nothing in
+--record-dir.
 """
 
 from __future__ import annotations
@@ -31,9 +33,10 @@ from raft_actors.cluster.nodes import supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.record_dir import make_run_directory, warn_of_foreign_owner
 from raft_actors.common.failures import last_line
-from raft_actors.common.system import cpu_count
+from raft_actors.common.system import cpu_count, require_supported_system
 from raft_actors.kv.cli.bench_faults import Experiment, Recorded, Setup
-from raft_actors.kv.cli.bench_results import SeedResults, analyse_seed, require_analysis, show_results, show_seeds
+from raft_actors.kv.cli.bench_ray import ray_for, record_on_ray
+from raft_actors.kv.cli.bench_results import SeedResults, analyse_seed, require_analysis, show_results, show_seeds, step
 from raft_actors.kv.cli.bench_simulated import simulate_experiment
 from raft_actors.kv.cli.demo_setup import fresh_name, ray_running
 from raft_actors.kv.cli.options import Common, say
@@ -52,6 +55,7 @@ YOUNG_OBJECTS_MAX: Final = 50_000
 class _Seed(NamedTuple):
     """The work of one process or task."""
 
+    number: int
     experiment: Experiment
     setup: Setup
     is_alone: bool
@@ -59,7 +63,8 @@ class _Seed(NamedTuple):
 
 
 class _FinishedSeed(NamedTuple):
-    seed: int
+    number: int
+    """The index of its setup."""
     files: dict[str, bytes]
     """Those of its run, by name."""
     ineffective: str | None
@@ -76,42 +81,60 @@ def _collecting_rarely() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-@_collecting_rarely()
-def run_seeds(common: Common, setup: Setup, experiment: Experiment, count: int) -> int:
-    """Simulates `count` seeds from `setup.seed` on, and ends as `show_results` does. Ctrl-C or a seed's failure stops
-    the other seeds, and the results are then those of the seeds that have ended."""
+def run_seeds(common: Common, setups: Sequence[Setup], experiment: Experiment, command: str, *, simulate: bool) -> int:
+    """Runs the experiment with each setup, and ends as `show_results` does. `command` repeats all of that. Ctrl-C or a
+    run's failure stops the other runs, and the results are then those of the runs that have ended."""
     require_analysis()
-    command = f"{setup.command} --simulate --seed"
-    seeds = [
-        _Seed(experiment, replace(setup, seed=seed, command=f"{command} {seed}"), count == 1)
-        for seed in range(setup.seed, setup.seed + count)
-    ]
-    folder, finished = _new_folder(setup.record_dir), list[_FinishedSeed]()
+    folder, finished, count = _new_folder(setups[0].record_dir), list[_FinishedSeed](), len(setups)
+    has_sizes = len({each.members for each in setups}) > 1
+
+    def directory_of(setup: Setup) -> Path:
+        return folder if count == 1 else folder / f"{f'members-{setup.members}-' if has_sizes else ''}seed-{setup.seed}"
+
+    def simulate_all() -> None:
+        seeds = [_Seed(number, experiment, each, count == 1) for number, each in enumerate(setups)]
+        with _collecting_rarely(), showing_progress() as show, closing(_simulate_all(seeds, show)) as ending:
+            for each in ending:
+                _write_run(directory_of(setups[each.number]), each.files)
+                finished.append(each._replace(files={}))
+                show(f"simulating: {len(finished)} of {counted(count, 'run')} done")
+
+    def run_all_on_ray() -> None:
+        require_supported_system()
+        with ray_for(setups[0], experiment) as data_dir:
+            for number, setup in enumerate(setups):
+                say(f"Run {number + 1} of {count}: {counted(setup.members, 'member')}, seed {setup.seed}.")
+                recorded = record_on_ray(
+                    replace(setup, record_dir=str(folder)), experiment, data_dir, directory_of(setup)
+                )
+                with step("analysing the recorded run"):
+                    results = analyse_seed(experiment, recorded, setup)
+                finished.append(_FinishedSeed(number, {}, recorded.ineffective, results))
+                if not recorded.is_complete:
+                    return
 
     def show_finished() -> int:
         if not finished:
             return 1
         if count == 1:
             return show_results(common, experiment, Recorded(folder, True, finished[0].ineffective))
-        results = sorted((each.results for each in finished if each.results is not None), key=lambda each: each.seed)
-        return show_seeds(common, experiment, results, count, f"{command} {setup.seed} --seeds {count}", folder)
+        results = [each.results for each in finished if each.results is not None]
+        return show_seeds(common, experiment, results, setups, command, folder)
 
     try:
-        with redirect_stdout(sys.stderr), showing_progress() as show, closing(_simulate_all(seeds, show)) as ending:
-            for each in ending:
-                _write_run(folder if count == 1 else folder / f"seed-{each.seed}", each.files)
-                finished.append(each._replace(files={}))
-                show(f"simulating: {len(finished)} of {counted(count, 'seed')} done")
+        with redirect_stdout(sys.stderr):
+            (simulate_all if simulate else run_all_on_ray)()
     except KeyboardInterrupt:
-        say(f"Interrupted after {len(finished)} of {counted(count, 'seed')}.")
+        say(f"Interrupted after {len(finished)} of {counted(count, 'run')}.")
     except Exception:
-        with suppress(click.ClickException):  # the seed's failure is the one to report
+        with suppress(click.ClickException):  # the run's failure is the one to report
             show_finished()
         raise
     finally:
         if not any(folder.iterdir()):
             folder.rmdir()
-    return show_finished()
+    with _collecting_rarely():
+        return show_finished()
 
 
 def _new_folder(record_dir: str) -> Path:
@@ -140,7 +163,7 @@ def _writing_in(folder: str | Path) -> Iterator[None]:
 
 def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Generator[_FinishedSeed, None, None]:
     """Yields the seeds as they end. Closing the iterator stops the others."""
-    show(f"simulating: 0 of {counted(len(seeds), 'seed')} done")
+    show(f"simulating: 0 of {counted(len(seeds), 'run')} done")
     processes = min(len(seeds), cpu_count())
     if (address := seeds[0].setup.address) is not None:
         yield from _as_ray_tasks(seeds, address)
@@ -152,19 +175,19 @@ def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Genera
 
 
 def _simulate_seed(seed: _Seed, scratch: str | None, show: Callable[[str], object] = str) -> _FinishedSeed:
-    experiment, setup, is_alone = seed
+    number, experiment, setup, is_alone = seed
     with _collecting_rarely(), tempfile.TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=scratch) as directory:
         here = replace(setup, record_dir=directory)
         recorded = simulate_experiment(experiment, here, lambda text: show(f"simulating: seed {setup.seed}. {text}"))
-        results = None if is_alone else analyse_seed(experiment, recorded, setup.seed, setup.command)
+        results = None if is_alone else analyse_seed(experiment, recorded, setup)
         files = {path.name: path.read_bytes() for path in recorded.path.iterdir()}
-    return _FinishedSeed(setup.seed, files, recorded.ineffective, results)
+    return _FinishedSeed(number, files, recorded.ineffective, results)
 
 
 def _simulate_into_file(seed: _Seed, scratch: str) -> Path:
     """Keeps a worker's answer short. The pool would wait forever for the rest of a long one, if the worker were killed
     while it sends."""
-    path = Path(scratch, f"seed-{seed.setup.seed}.pickle")
+    path = Path(scratch, f"{seed.number}.pickle")
     path.write_bytes(pickle.dumps(_simulate_seed(seed, scratch)))
     return path
 

@@ -14,11 +14,13 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from raft_actors import Durations
+from raft_actors import Durations, analysis
+from raft_actors.analysis.stats.seeds import table_of_seeds
 from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.benchmarks.against import reached
 from tests.benchmarks.figures import short
@@ -88,17 +90,30 @@ def _measure(options: Sequence[str], say: Callable[[str], object]) -> Turn:
                     turn["results_s"] = time.monotonic() - began_s
             printed, _ = done.communicate()
         turn["took_s"] = time.monotonic() - began_s
+        is_sweep = done.returncode == 0 and any(option.startswith("--drop") for option in options)
+        steps = _steps(runs) if is_sweep else None
     finally:
         shutil.rmtree(runs)
     if done.returncode != 0:
         raise click.ClickException("\n".join([f"the command has exited with {done.returncode}:", *lines[-10:]]))
-    for row in json.loads(printed):
+    for row in json.loads(steps or printed):
         name = row.pop("measure") if "measure" in row else f"{row.pop('drop'):g}"
         if warning := row.pop("evidence", None) or row.pop("disturbed", None):
             turn["warnings"] += 1
             say(f"    WARNING: {name} was disturbed: {warning}")
         turn |= {f"{name} {column}": value for column, value in row.items() if isinstance(value, int | float)}
     return turn
+
+
+def _steps(runs: Path) -> str:
+    """Returns a sweep's rows as JSON, with puts and gets together, and with the range of several seeds."""
+    tables = [
+        analysis.summary(analysis.load_run(meta.parent), "fault", include_failed="as_slowest")
+        .rename(columns={"drop_request": "drop"})
+        .filter(["drop", "count", "failed_share", "p50_ms", "p90_ms", "p99_ms", "max_ms", "evidence"])
+        for meta in runs.rglob("meta.json")
+    ]
+    return (table_of_seeds(tables) if len(tables) > 1 else tables[0]).to_json(orient="records")
 
 
 def speed_rows(results: Results) -> list[dict[str, str]]:

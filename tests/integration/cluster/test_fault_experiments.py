@@ -45,9 +45,10 @@ def bench(words: str, tmp_path: Path, exit_code: int = 0) -> tuple[list[dict[str
 
 @pytest.mark.usefixtures("without_pixels")
 def test_a_sweep_has_a_row_for_each_share_even_if_all_calls_are_lost(tmp_path: Path) -> None:
-    (calm, lost), run, report = bench("--drop 0,1 --seconds 1 --members 1", tmp_path)
-    assert (calm["drop"], calm["count"], calm["p50_ms"] > 0) == (0, 50, True)
-    assert (lost["drop"], lost["count"], lost["failed_share"], lost["p50_ms"]) == (1, 50, 1, None)
+    rows, run, report = bench("--drop 0,1 --seconds 1 --members 1", tmp_path)
+    assert [(row["drop"], row["op"]) for row in rows] == [(0, "get"), (0, "put"), (1, "get"), (1, "put")]
+    assert all(row["p50_ms"] > 0 for row in rows[:2])
+    assert [(row["failed_share"], row["p50_ms"]) for row in rows[2:]] == [(1, None)] * 2
     assert list(run.faults["kind"]) == ["drop", "drop"]
     assert (run.rpcs["outcome"] == "dropped").sum() == analysis.detail(run.faults, "touched").sum()
     assert "drop request=1 reply=1" in report
@@ -74,7 +75,7 @@ def test_each_dropped_call_has_its_row_although_the_run_ends_before_the_call_fai
 
 @pytest.mark.slow_cluster
 def test_rates_and_delays_are_swept_together_on_a_store_with_the_given_setting(tmp_path: Path) -> None:
-    words = "--rate 20,40 --seconds 1 --delay 0,25 --members 1 --raft heartbeat_interval_ms=100"
+    words = "--workload put --rate 20,40 --seconds 1 --delay 0,25 --members 1 --raft heartbeat_interval_ms=100"
     rows, run, report = bench(words, tmp_path)
     steps = [(rate, ms, rate) for rate in (20, 40) for ms in (0, 25)]
     assert [(row["rate"], row["delay_ms"], row["count"]) for row in rows] == steps
@@ -102,6 +103,19 @@ def test_ctrl_c_gives_the_results_so_far_and_causes_no_failure(tmp_path: Path, m
     (row,), run, _ = bench("--drop 1,0 --members 1 --timeout 1", tmp_path, exit_code=1)
     assert row["count"] == 10
     assert "ClientClosed" not in set(run.ops["error"])
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("without_pixels")
+def test_each_seed_and_number_of_members_gets_a_store_on_ray(tmp_path: Path) -> None:
+    places = [f"--record-dir={tmp_path / 'runs'}", f"--data-dir={tmp_path / 'data'}"]
+    words = ["bench", "--drop=0", "--seconds=1", "--workload=put", "--members=1,2", "--seeds=2", "--format=json"]
+    result = CliRunner().invoke(cli, [*words, *places])
+    assert result.exit_code == 0, result.output
+    assert [(row["members"], row["count"]) for row in json.loads(result.stdout)] == [(1, 100), (2, 100)]
+    sizes = {path.name: analysis.load_run(path).meta["cluster_size"] for path in tmp_path.glob("runs/*/members-*")}
+    assert sizes == {f"members-{count}-seed-{seed}": count for count in (1, 2) for seed in (0, 1)}
+    assert "simulated" not in next(tmp_path.glob("runs/*/report.html")).read_text()
 
 
 @pytest.mark.slow_cluster
@@ -156,7 +170,14 @@ def test_ten_lines_of_the_manual_draw_their_figure(store: str, drawn: str, expec
 @pytest.mark.parametrize("stop_s", [4, 0])
 def test_stopping_the_bench_and_its_ray_disturbs_that_step_alone(stop_s: int, tmp_path: Path) -> None:
     """Needs a quiet machine: on a busy one, the other steps are disturbed too."""
-    words = ["bench", "--drop=0,0.01,0.05", "--seconds=8", f"--record-dir={tmp_path}", "--format=json"]
+    words = [
+        "bench",
+        "--drop=0,0.01,0.05",
+        "--seconds=8",
+        "--workload=put",
+        f"--record-dir={tmp_path}",
+        "--format=json",
+    ]
     command = [sys.executable, "-m", "raft_actors.kv", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
         assert running.stderr is not None

@@ -11,8 +11,8 @@ import subprocess
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import chdir
+from itertools import product
 from pathlib import Path
-from statistics import median
 from typing import Any
 from unittest.mock import Mock
 
@@ -21,6 +21,7 @@ import pandas as pd
 import psutil
 import pytest
 from click.testing import CliRunner, Result
+from matplotlib.text import Text
 
 from raft_actors import analysis
 from raft_actors.analysis.plots import seeds_report
@@ -28,6 +29,7 @@ from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
 from raft_actors.cluster import record_dir
 from raft_actors.kv.cli import bench_faults, bench_load, bench_results, bench_seeds, bench_simulated
 from raft_actors.kv.cli.main import cli
+from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import points_of
 from tests.support.kv.waiters import until
 from tests.support.other_user import NOBODY, needs_other_user
@@ -64,18 +66,16 @@ def bench(words: str, runs: Path, exit_code: int = 0) -> Result:
     return result
 
 
-def test_seeds_give_their_median_and_range_and_each_run_names_the_command_that_repeats_it(
-    tmp_path: Path, figures: list[Any]
-) -> None:
-    result = bench("bench --simulate --seed 4 --seeds 2 --drop 0,0.2 --seconds 1 --members 1", tmp_path / "runs")
+def test_seeds_are_pooled_and_each_run_names_the_command_that_repeats_it(tmp_path: Path, figures: list[Any]) -> None:
+    words = "bench --simulate --seed 4 --seeds 2 --drop 0,0.2 --seconds 3 --rate 20 --members 1"
+    result = bench(words, tmp_path / "runs")
     runs = [analysis.load_run(path) for path in sorted(tmp_path.glob("runs/*/seed-*"))]
     assert [run.meta["seed"] for run in runs] == [4, 5]
-    p90_ms = [analysis.summary(run, "fault", include_failed="as_slowest")["p90_ms"].iloc[1] for run in runs]
-    _, lossy = json.loads(result.stdout)
-    printed = [lossy[name] for name in ("drop", "count", "p90_ms_lowest", "p90_ms", "p90_ms_highest")]
-    assert printed == pytest.approx([0.2, 50, min(p90_ms), median(p90_ms), max(p90_ms)])
-    assert min(p90_ms) < max(p90_ms)
-    assert figures[0].axes[0].get_lines()[1].get_ydata()[1] == pytest.approx(median(p90_ms))
+    pooled = analysis.summary(analysis.concat(dict(enumerate(runs))), ["fault", "op"], include_failed="as_slowest")
+    printed = pd.DataFrame(json.loads(result.stdout))
+    assert list(zip(printed["drop"], printed["op"], strict=True)) == [*product((0, 0.2), ("get", "put"))]
+    for name in ("count", "p50_low_ms", "p50_ms", "p50_high_ms"):
+        assert list(printed[name]) == pytest.approx(list(pooled[name]))
     assert "--simulate --seed 4 --seeds 2</code>" in next(tmp_path.glob("runs/*/report.html")).read_text()
 
     (block,) = [each for each in each_block(DOCS / "guide" / "fault-experiments.md", "python") if "seed-*" in each]
@@ -91,10 +91,54 @@ def test_seeds_give_their_median_and_range_and_each_run_names_the_command_that_r
         pd.testing.assert_frame_equal(getattr(again, frame), getattr(runs[1], frame))
 
 
+@pytest.mark.parametrize("fault", ["--drop 0,0.1 --seconds 0.2 --workload put", "--kill-leader 1 --rate 10"])
+def test_each_number_of_members_has_its_rows_its_curves_and_its_runs(
+    fault: str, tmp_path: Path, figures: list[Any]
+) -> None:
+    rows = json.loads(bench(f"bench --simulate {fault} --members 3,5", tmp_path).stdout)
+    assert [row["members"] for row in rows] == [3, 3, 5, 5]
+    shown = " ".join(text.get_text() for text in figures[0].findobj(Text))
+    assert ("members=3" in shown, "members=5" in shown) == (True, True)
+    run = analysis.load_run(next(tmp_path.glob("*/members-5-seed-0")))
+    (line,) = analysis.detail(run.events, "line").dropna()
+    assert (run.meta["cluster_size"], line.endswith("--members 5 --simulate --seed 0")) == (5, True)
+
+
+@pytest.fixture
+def traffic(tmp_path: Path) -> Path:
+    """A run of a store that had the key "old"."""
+    calls = [("get", "old", 300), ("append", "log", 5), ("get", "log", 5), ("delete", "old", None)]
+    with RunWriter(tmp_path / "traffic", RunFacts(cluster_size=3)) as writer:
+        for number, (op, key, size) in enumerate(calls):
+            row = {"op_id": f"{number}", "client": "c", "op": op, "key": key, "status": "ok", "value_size": size}
+            writer.record("ops", row | {"t_invoke": number * 10**8})
+    return tmp_path / "traffic"
+
+
+@pytest.mark.usefixtures("figures")
+def test_each_step_replays_the_run_once_and_finds_the_same_keys(traffic: Path, tmp_path: Path) -> None:
+    result = bench(f"bench --simulate --drop 0,0.05 --members 1 --replay {traffic}", tmp_path / "runs")
+    counts = [(row["op"], row["count"]) for row in json.loads(result.stdout)]
+    assert counts == [("append", 1), ("delete", 1), ("get", 2)] * 2
+    run = analysis.load_run(next(tmp_path.glob("runs/*")))
+    sizes = list(run.ops.dropna(subset="fault").query("op == 'get'")["value_size"])
+    assert (sizes[:2] == sizes[2:], sizes[0] >= 300) == (True, True)
+    assert list(run.ops["key"][-2:]) == ["replay/old", "replay/log"], "the keys are read back"
+    assert f"--replay {traffic} " in analysis.detail(run.events, "line").dropna().item()
+
+
+@pytest.mark.usefixtures("figures")
+@pytest.mark.parametrize("fault", ["--kill-leader 1", "--chaos 4 --seed 3"])
+def test_a_replay_begins_again_until_the_faults_have_ended(fault: str, traffic: Path, tmp_path: Path) -> None:
+    bench(f"bench --simulate {fault} --replay {traffic}", tmp_path / "runs")
+    counts = analysis.load_run(next(tmp_path.glob("runs/*"))).ops["op"].value_counts()
+    assert counts["get"] > counts["append"] > 3
+
+
 @pytest.mark.usefixtures("figures")
 def test_a_step_is_as_fast_after_a_slow_step_as_alone_and_its_warm_up_is_in_no_row(tmp_path: Path) -> None:
     (alone,), (slow, after) = (
-        json.loads(bench(f"bench --simulate --delay {delays} --seconds 1", tmp_path).stdout)
+        json.loads(bench(f"bench --simulate --delay {delays} --seconds 1 --workload put", tmp_path).stdout)
         for delays in ("0", "1000,0")
     )
     assert [row["count"] for row in (alone, slow, after)] == [50, 50, 50]
@@ -129,7 +173,7 @@ def test_a_seed_that_fails_is_named_and_leaves_no_run(tmp_path: Path, monkeypatc
 @pytest.mark.parametrize(
     ("stop", "printed"),
     [
-        (KeyboardInterrupt(), "Interrupted after 1 of 3 seeds"),
+        (KeyboardInterrupt(), "Interrupted after 1 of 3 runs"),
         (AssertionError("a bug"), "Seed 1 failed: a bug.\nTo repeat it, run: raft-kv bench --seconds 0.1 --drop 0"),
     ],
     ids=["Ctrl-C", "a failure"],
@@ -146,9 +190,9 @@ def test_the_seeds_that_have_ended_are_shown_and_their_report_says_what_is_wrong
     monkeypatch.setattr(bench_simulated, "conduct", conduct)
     result = bench(f"bench --simulate --seeds 3 {TINY}", tmp_path, exit_code=1)
     assert printed in result.stderr
-    assert [row["count"] for row in json.loads(result.stdout)] == [5]
+    assert sum(row["count"] for row in json.loads(result.stdout)) == 5
     report = next(tmp_path.glob("*/report.html")).read_text()
-    assert "2 of the 3 seeds did not end" in report
+    assert "2 of the 3 runs did not end" in report
     assert "Seed 0: f1 had no effect" in report
 
 
@@ -215,7 +259,7 @@ def test_ctrl_c_ends_the_processes_of_the_seeds_and_leaves_no_file(tmp_path: Pat
             os.killpg(command.pid, signal.SIGINT)
         _, printed = command.communicate()
     assert (command.returncode, "Traceback" in printed) == (1, False), printed
-    assert "Interrupted after 0 of 3 seeds" in printed
+    assert "Interrupted after 0 of 3 runs" in printed
     assert not list(tmp_path.iterdir())
     until(lambda: not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in children))
 
