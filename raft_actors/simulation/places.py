@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterable
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Final, NamedTuple
 
 _NOT_THE_USERS: Final = frozenset({"raft_actors", "ray", *sys.stdlib_module_names})
+_INSTALLED: Final = re.compile("(site|dist)-packages")
 
 
 class Place(NamedTuple):
@@ -31,7 +33,15 @@ def deepest_place(frames: Iterable[tuple[FrameType, int]]) -> Place | None:
         for frame, line in frames
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _NOT_THE_USERS
     ]
-    return min(places, key=lambda place: "site-packages" in place.file or "dist-packages" in place.file, default=None)
+    return min(places, key=lambda place: bool(_INSTALLED.search(place.file)), default=None)
+
+
+def is_users(thing: object) -> bool:
+    """Whether a function, a class or a module belongs neither to us, nor to Python, nor to an installed package."""
+    home = sys.modules.get(thing.__module__) if isinstance(thing, type) else thing
+    space = thing.__globals__ if isinstance(thing, FunctionType) else getattr(home, "__dict__", {})
+    package = str(space.get("__name__")).partition(".")[0]
+    return package not in _NOT_THE_USERS and not _INSTALLED.search(str(space.get("__file__")))
 
 
 def is_called_by_the_store(frames: Iterable[tuple[FrameType, int]]) -> bool:

@@ -12,15 +12,15 @@ from typing import NamedTuple
 from raft_actors.faults.random_lists import RESTART_S, Entry
 
 
-class CrashPoint(NamedTuple):
-    """`at_us` counts from the start of the scenario. `line` is equal for the points at one line of the user's code."""
+class KillPoint(NamedTuple):
+    """A crash point. `at_us` counts from the scenario's start. The points at one line of code share their `line`."""
 
     at_us: int
     task: str
     line: Hashable
 
 
-def kills_at(points: Sequence[CrashPoint]) -> list[Entry]:
+def kills_at(points: Sequence[KillPoint]) -> list[Entry]:
     """Returns one kill for each point. Every line has its turn before any has another, as a search may stop early."""
     hits, turns = Counter[Hashable](), dict[tuple[int, str], int]()
     for at_us, task, line in points:

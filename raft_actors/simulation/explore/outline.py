@@ -9,7 +9,7 @@ from raft_actors.errors import ConfigError
 from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.schema import Row
-from raft_actors.simulation.explore.crash_points import CrashPoint
+from raft_actors.simulation.explore.crash_points import KillPoint
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
 from raft_actors.simulation.explore.trial import Trial, TrialResult
@@ -30,9 +30,8 @@ class Outline:
     ray_tasks: set[str] = field(default_factory=set)
     """The tasks and actors with `@ray.remote`, whose death may end a job."""
     writes: list[Write] = field(default_factory=list)
-    crash_points: list[CrashPoint] = field(default_factory=list)
+    crash_points: list[KillPoint] = field(default_factory=list)
     """With those of the drivers."""
-    has_replies: bool = False
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -67,9 +66,9 @@ class _Watcher:
 
     def _note_reply(self, callee: str, caller: str, name: str) -> None:
         if not self._is_done:  # a Ray program need not call the store
-            self._outline.has_calls = self._outline.has_replies = True
+            self._outline.has_calls = True
             line = callee.rpartition("-")[0], name
-            self._outline.crash_points.append(CrashPoint(self._elapsed_us + 1, callee, line))
+            self._outline.crash_points.append(KillPoint(self._elapsed_us + 1, callee, line))
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, caller))
 
     def _note_operation(self, row: Row) -> None:
@@ -92,7 +91,7 @@ class _Watcher:
             self._outline.writes.append(Write(self._elapsed_us, client))
             if is_task and not (task := self._sim._tasks[client]).has_ended:
                 line = task.process.waiting_place(), *dict.fromkeys(task.process.loop.waiting_places())
-                self._outline.crash_points += [CrashPoint(self._elapsed_us + side, client, line) for side in (-1, 1)]
+                self._outline.crash_points += [KillPoint(self._elapsed_us + side, client, line) for side in (-1, 1)]
         elif method == "query" and decode_query(data).consistency == "stale":
             self._outline.has_stale_reads = True
 
@@ -151,7 +150,7 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "the final checks; if a final check has to write, make it with sim.connect"
         )
     has_ray_processes = any(task.is_remote for task in result.sim._tasks.values())
-    if result.error is None and has_ray_processes and not (outline.has_replies or outline.task_methods):
+    if result.error is None and has_ray_processes and not (outline.crash_points or outline.task_methods):
         raise ConfigError(
             "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "

@@ -23,8 +23,8 @@ WAITS_SHOWN_MAX: Final = 6
 LINE_CHARS_MAX: Final = 400
 CALLS_MAY_FAIL: Final = (
     "Calls may fail under faults. To allow for that, catch raft_actors.OperationError: a write whose `outcome` is "
-    '"unknown" may still take effect. Or let the calls wait, with sim.connect(timeout_s=None). Call sim.faults.heal() '
-    "before the final checks."
+    '"unknown" may still take effect. Or let the calls wait: use kv.connect(name, timeout_s=None) in a task, and '
+    "sim.connect(timeout_s=None) in the scenario. Call sim.faults.heal() before the final checks."
 )
 LEASES_MAY_END: Final = (
     "A pause or a cut can outlast a lease, even with timeout_s=None. Catch raft_actors.OperationError around the "

@@ -9,7 +9,8 @@ from __future__ import annotations
 import inspect
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType
@@ -20,11 +21,13 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.network.ray_internals import is_rays_name
-from raft_actors.simulation.ray_calls import internals
+from raft_actors.simulation.places import is_users
+from raft_actors.simulation.ray_calls import internals, objects
 from raft_actors.simulation.ray_calls.calls import NOT_AN_ERROR, RemoteCall, checked_options, exit_as_a_crash, finish
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, RayWorker, RefOrHandle, calling_worker, failure, loss
 from raft_actors.simulation.tasks.retries import Retries
+from raft_actors.simulation.tasks.variables import swap
 
 ASYNC_CALLS_MAX: Final = 1000
 """Ray's default for `max_concurrency` of an async actor."""
@@ -48,6 +51,8 @@ class SimulatedHandle(RefOrHandle):
         holder.handles[id(self)] = self
 
     def __getattr__(self, name: str) -> _Method:
+        if name == internals.TERMINATE:
+            return _Method(self, name, {})
         if is_rays_name(name) or isinstance(vars(ActorHandle).get(name), property):
             reject(f"an actor's {name}")
         if not isinstance(method := getattr(self._of_actor.cls, name, None), FunctionType | MethodType):
@@ -88,32 +93,27 @@ class _Method:
 
 class Actor:
     def __init__(self, owner: RayWorker, cls: type, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
-        self.cls, self._cluster, self._options = cls, owner.cluster, options
-        self._is_async = bool(inspect.getmembers(cls, _is_async))
-        self._calls_max = options.get("max_concurrency", ASYNC_CALLS_MAX if self._is_async else 1)
-        if self._calls_max > 1 and not self._is_async:
+        self.cls, self._cluster, self.options = cls, owner.cluster, options
+        self.is_async = bool(inspect.getmembers(cls, _is_async))
+        self._calls_max = options.get("max_concurrency", ASYNC_CALLS_MAX if self.is_async else 1)
+        if self._calls_max > 1 and not self.is_async:
             reject("an actor with threads", "leave max_concurrency out, or write the methods with async def")
         if hasattr(cls, "__ray_shutdown__"):
             reject("an actor's __ray_shutdown__")
-        constructor = (lambda: None) if cls.__init__ is object.__init__ else _bound(cls, "__init__")  # type: ignore[misc]
-        self._creation = RemoteCall(owner, cls.__name__, constructor, args, kwargs, Retries(0), 0)
-        try:
-            self._code = self._cluster.export(cls, _own_attributes(cls))
-        except TypeError as error:
-            if _is_imported(cls):  # Ray would import it in each process, instead of pickling it
-                reject(f"an actor whose class attribute cannot be copied ({error})", "set the attribute in __init__")
-            raise
+        self._creation = RemoteCall(owner, cls.__name__, _bound(cls, "__init__"), args, kwargs, Retries(0), 0)
+        self._code = self._cluster.export(cls, lambda: (_copied_methods(cls), list(_copied_attributes(cls))))
         self._waiting: dict[RayWorker, list[RemoteCall]] = {}
         """By caller."""
-        self._sent: list[RemoteCall] = []
+        self.sent: list[RemoteCall] = []
         self._mailbox: deque[RemoteCall] = deque()
         """The sent calls that have not begun."""
         self._running_count = 0
         self._is_up = self._has_been_up = False
         self.death: Outcome | None = None
+        self.has_name = True
         self.number, self.label = next(self._cluster.numbers), self._cluster.new_label(cls.__name__)
-        restarts = Retries(options.get("max_restarts", 0))
-        self._task = self._cluster.start_process(self.label, owner, self._serve, restarts, self.die)
+        restarts, self._crash = Retries(options.get("max_restarts", 0)), partial(self.die, is_crash=True)
+        self.task = self._cluster.start_process(self.label, owner, self._serve, restarts, self._crash)
         self._cluster.actors[self.label] = self
         if "name" in options:
             self._cluster.names[options.get("namespace", owner.namespace), options["name"]] = self
@@ -121,7 +121,7 @@ class Actor:
             owner.owned[self.die] = None
 
     def first_handle(self, owner: RayWorker) -> SimulatedHandle:
-        if self._options.get("lifetime") == "detached":
+        if self.options.get("lifetime") == "detached":
             return SimulatedHandle(self, None, owner)
         end = _Lifeline(self._cluster.time.after, self._cluster.hop_us(), self.die, "its last handle was dropped")
         return SimulatedHandle(self, end, owner)
@@ -130,15 +130,15 @@ class Actor:
 
     def submit(self, handle: SimulatedHandle, name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> Any:
         caller = calling_worker("a call of an actor", self._cluster)
-        limit = options.get("max_task_retries", self._options.get("max_task_retries", 0))
+        limit = options.get("max_task_retries", self.options.get("max_task_retries", 0))
         retries = Retries(limit, options.get("retry_exceptions", False))
         call = RemoteCall(caller, name, _bound(self.cls, name), args, kwargs, retries, options.get("num_returns", 1))
-        call.keeps_alive = handle._lifeline
+        call.actor, call.keeps_alive = self, handle._lifeline
         self._waiting.setdefault(caller, []).append(call)
-        call.when_ready(partial(self._cluster.time.after, self._cluster.hop_us(), self._send, caller))
+        call.when_ready(partial(self._cluster.time.after, self._cluster.hop_us(), self.send, caller))
         return call.returned()
 
-    def _send(self, caller: RayWorker) -> None:
+    def send(self, caller: RayWorker) -> None:
         """Sends a caller's calls in their order. Those to an async actor may overtake each other, as on Ray."""
         still_waiting: list[RemoteCall] = []
         for call in self._waiting.pop(caller, []):
@@ -146,12 +146,12 @@ class Actor:
                 call.end([])
             elif self.death is not None:
                 call.fail(self.death)
-            elif call.missing_argument() is not None or (still_waiting and not self._is_async):
+            elif call.missing_argument() is not None or (still_waiting and not self.is_async) or not self.has_name:
                 still_waiting.append(call)
             elif self._is_up:
-                self._sent.append(call)
-                self._task.process.after(self._cluster.hop_us() if self._is_async else 0, self._mailbox.append, call)
-            elif self._has_been_up and not self._options.get("max_task_retries"):
+                self.sent.append(call)
+                self.task.process.after(self._cluster.hop_us() if self.is_async else 0, self._mailbox.append, call)
+            elif self._has_been_up and not self.options.get("max_task_retries"):
                 # Only the retries of the class make a call wait for a restart. Those of the method are spent on it.
                 self._retry(call, call.backoff_us)
                 call.backoff_us = min(2 * call.backoff_us, BACKOFF_US_MAX)
@@ -165,28 +165,29 @@ class Actor:
             self._cluster.time.after(delay_us, self._send_again, call)
         else:
             unavailable = partial(ActorUnavailableError, f"{self.label} is restarting", None)
-            call.fail(loss(unavailable, self._task.describe_death(is_final=True)))
+            call.fail(loss(unavailable, self.task.describe_death(is_final=True)))
 
     def _send_again(self, call: RemoteCall) -> None:
         self._waiting.setdefault(call.caller, []).append(call)
-        self._send(call.caller)
+        self.send(call.caller)
 
     # -- deaths -------------------------------------------------------------------------------------------------------
 
-    def die(self, reason: str, outcome: Outcome | None = None) -> None:
-        """Ends the actor permanently."""
+    def die(self, reason: str, outcome: Outcome | None = None, *, is_crash: bool = False) -> None:
+        """Ends the actor permanently. After a crash, Ray keeps its name until its owner or its last handle ends."""
+        self.has_name &= is_crash and self.options.get("lifetime") != "detached"
         if self.death is not None:
             return
         self.death = outcome or loss(ActorDiedError, reason)
         self._creation.end([])
-        self._task.cancel(reason)
+        self.task.cancel(reason)
         self._lose_sent_calls()
         for caller in list(self._waiting):
-            self._send(caller)
+            self.send(caller)
 
     def _lose_sent_calls(self) -> None:
         """Each gets its own delay, because Ray sends them again in any order."""
-        lost, self._sent, self._is_up = self._sent, [], False
+        lost, self.sent, self._is_up = self.sent, [], False
         self._mailbox.clear()
         for call in lost:
             if self.death is None:
@@ -198,32 +199,41 @@ class Actor:
 
     def _serve(self, worker: RayWorker) -> None:
         process = worker.process
+        worker.is_detached |= self.options.get("lifetime") == "detached"
         process.at_kill.append(self._lose_sent_calls)
         self._creation.when_ready(worker.wake)
         process.wait_until(lambda: self._creation.missing_argument() is None, None)
-        if self._is_async:
+        if self.is_async:
             process.wait_until((creating := process.loop.create_task(self._create())).done, None)
-        instance = creating.result() if self._is_async else finish(self._create())
+        instance = creating.result() if self.is_async else finish(self._create())
         self._is_up, self._has_been_up, self._running_count = self.death is None, True, 0
         for caller in list(self._waiting):
-            self._send(caller)
+            self.send(caller)
         while process.wait_until(lambda: self._mailbox and self._running_count < self._calls_max, None):
             self._running_count += 1
-            (process.loop.create_task if self._is_async else finish)(self._run(instance, self._mailbox.popleft()))
+            (process.loop.create_task if self.is_async else finish)(self._run(instance, self._mailbox.popleft()))
 
     async def _create(self) -> Any:
         """A constructor that raises is not tried again."""
         try:
-            attributes = {"__module__": self.cls.__module__, **self._code.open()}
+            methods, attributes = self._code.open()
+            swap(own := {(base, name): value for base, name, value in attributes})
+            self.task.process.own_variables = own | self.task.process.own_variables
+            cls: Any = type(self.cls)(self.cls.__name__, (self.cls,), {"__module__": self.cls.__module__, **methods})
             with exit_as_a_crash():
-                return self._creation.invoke(type(self.cls)(self.cls.__name__, (self.cls,), attributes))
+                if not inspect.iscoroutinefunction(cls.__init__):
+                    return self._creation.invoke(cls)
+                await self._creation.invoke((instance := cls.__new__(cls)).__init__)
+                return instance
         except NOT_AN_ERROR:
             raise
         except BaseException as error:
             is_rejection = isinstance(error, UnsupportedEnvironment)
-            self.die("its constructor has raised", failure(self.label, error, in_constructor=not is_rejection))
+            self._crash("its constructor has raised", failure(self.label, error, in_constructor=not is_rejection))
 
     async def _run(self, instance: Any, call: RemoteCall) -> None:
+        if call.name == internals.TERMINATE:
+            return self._crash(f"{call.caller.process.label!r} has called {internals.TERMINATE}")
         outcomes = await call.attempt(partial(getattr, instance, call.name))
         self._cluster.reply(call, partial(self._end_attempt, call, outcomes))
 
@@ -232,7 +242,7 @@ class Actor:
         if outcomes is None:
             self._mailbox.append(call)
         else:
-            self._sent.remove(call)
+            self.sent.remove(call)
             call.end(outcomes)
 
 
@@ -242,19 +252,30 @@ def _is_async(member: object) -> bool:
 
 def _bound(cls: type, name: str) -> Any:
     """Returns a function with the signature that a caller sees."""
+    if name == internals.TERMINATE or getattr(cls, name) is object.__init__:
+        return lambda: None
     has_self = not isinstance(inspect.getattr_static(cls, name), staticmethod | classmethod)
     return partial(getattr(cls, name), None) if has_self else getattr(cls, name)
 
 
-def _own_attributes(cls: type) -> dict[str, Any]:
-    """Returns what each process copies into a subclass: the methods, with their globals, and the class's containers."""
+def _copied_methods(cls: type) -> dict[str, Any]:
+    """Returns what each process copies into a subclass: the methods, with their globals."""
     members = {name: (base, value) for base in reversed(cls.__mro__) for name, value in vars(base).items()}
     return {
         name: value
         for name, (base, value) in members.items()
-        if (isinstance(value, FunctionType | staticmethod | classmethod | property) and not _is_imported(base))
-        or (isinstance(value, list | dict | set) and base is cls and not name.startswith("__"))
+        if isinstance(value, FunctionType | staticmethod | classmethod | property) and not _is_imported(base)
     }
+
+
+def _copied_attributes(cls: type) -> Iterator[tuple[type, str, Any]]:
+    """Yields the class attributes of which each process gets a copy. Ray need not pickle those of an imported class."""
+    for base in filter(is_users, cls.__mro__):
+        for name, value in list(vars(base).items()):
+            if not (name.startswith(("__", "_abc_")) or hasattr(type(value), "__get__") or type(value) is object):
+                with suppress(Exception) if _is_imported(base) else nullcontext():
+                    objects.Parcel(value)
+                    yield base, name, value
 
 
 def _is_imported(cls: type) -> bool:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
+from ray.exceptions import TaskCancelledError
+
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, RayWorker, Ref, calling_worker, failure
-from raft_actors.simulation.tasks.process import ProcessEnded
+from raft_actors.simulation.tasks.process import ProcessEnded, TaskProcess
 from raft_actors.simulation.tasks.retries import Retries
 
 HONOURED: Final = (
@@ -21,6 +25,7 @@ IGNORED: Final = ("num_cpus", "num_gpus", "memory", "accelerator_type", "max_cal
 """As if the cluster were large. So is a `scheduling_strategy` that is a word."""
 NOT_AN_ERROR: Final = (ProcessEnded, GeneratorExit)
 """These only unwind a stack at the end of the simulation."""
+running_call: Final[ContextVar[RemoteCall | None]] = ContextVar("running_call", default=None)
 
 
 def checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -46,8 +51,13 @@ class RemoteCall:
         inspect.signature(function).bind(*args, **kwargs)
         self.caller, self.name, self.retries = caller, name, retries
         self._keywords = list(kwargs)
-        self._arguments = [each if type(each) is Ref else Parcel(each) for each in (*args, *kwargs.values())]
-        self._refs = [Ref(caller) for _ in range(result_count)]
+        sent = [each if type(each) is Ref else Parcel(each) for each in (*args, *kwargs.values())]
+        self._arguments = [Ref(caller, each) if isinstance(each, Parcel) and each.is_large else each for each in sent]
+        self._refs = [Ref(caller, call=self) for _ in range(result_count)]
+        self.number, self.is_cancelled, self.learns_of_cancel_us = next(caller.cluster.numbers), False, 0
+        self.actor: Any = None
+        self._running_in: tuple[TaskProcess, asyncio.Task[Any] | None] | None = None
+        self._children: list[RemoteCall] = []
         self.backoff_us = 100_000
         """The next pause if the call finds its actor restarting."""
         self.keeps_alive: object = None
@@ -55,6 +65,8 @@ class RemoteCall:
 
     def returned(self) -> Ref | list[Ref] | None:
         """What `.remote()` returns."""
+        if (parent := running_call.get()) is not None:
+            parent._children.append(self)
         return list(self._refs) if len(self._refs) > 1 else next(iter(self._refs), None)
 
     def missing_argument(self) -> Ref | None:
@@ -73,18 +85,49 @@ class RemoteCall:
             ref._end(outcome)
 
     def fail(self, outcome: Outcome) -> None:
-        self.end([outcome] * len(self._refs))
+        self.end([TaskCancelledError if self.is_cancelled else outcome] * len(self._refs))
+
+    def cancel(self, *, force: bool, recursive: bool) -> None:
+        """Does what `ray.cancel` does, once it has arrived. A call that was sent to a plain actor runs to its end."""
+        if self.is_cancelled or not self._refs:
+            return
+        self.is_cancelled, self.retries.left = True, 0
+        for child in self._children if recursive else ():
+            child.cancel(force=force, recursive=True)
+        process, coroutine = self._running_in or (None, None)
+        if self.actor is not None and not self.actor.is_async and self in self.actor.sent:
+            self.learns_of_cancel_us = 0 if process else self.caller.process.now_us + 2_000_000  # Ray asks again then
+        elif process is None or not process.is_alive:
+            self.fail(TaskCancelledError)
+            if self.actor is not None:  # later calls may have waited for this one's arguments
+                self.actor.send(self.caller)
+        elif coroutine is not None:
+            process.after(0, coroutine.cancel)
+        elif force:
+            process.ray.crash(process, "is killed by ray.cancel")
+        else:
+            process.after(0, self._interrupt)
+
+    def _interrupt(self) -> None:
+        if self._running_in is not None:
+            raise KeyboardInterrupt
 
     # -- in the process that runs the call ----------------------------------------------------------------------------
 
     async def attempt(self, find: Callable[[], Callable[..., Any]]) -> list[Outcome] | None:
         """Runs the function that `find` returns. Returns an outcome for each ref, or None if the call is retried."""
         count, may_retry = len(self._refs), True
+        if self.is_cancelled and not count:  # the cancellation has ended the refs
+            return []
+        is_async = self.actor is not None and self.actor.is_async
+        self._running_in = calling_worker().process, asyncio.current_task() if is_async else None
         try:
             with exit_as_a_crash():
                 value = self.invoke(function := find())
                 value = await value if inspect.iscoroutinefunction(function) else value
             may_retry = False
+            if self.is_cancelled and self.actor is not None and not is_async:
+                return [TaskCancelledError] * count
             if inspect.isgenerator(value):
                 reject(f"the generator that {self.name} returns", "return a list")
             if count > 1 and len(value) != count:
@@ -94,10 +137,13 @@ class RemoteCall:
             raise
         except BaseException as error:
             return None if may_retry and self.retries.spend_on(error) else [failure(self.name, error)] * count
+        finally:
+            self._running_in = None
 
     def invoke(self, function: Callable[..., Any]) -> Any:
         """This is no coroutine, which would turn the function's `StopIteration` into a `RuntimeError`."""
         worker = calling_worker()
+        running_call.set(self)
         values = [x.open() if isinstance(x, Parcel) else x._for_receiver()(worker)._result() for x in self._arguments]
         split = len(values) - len(self._keywords)
         args, kwargs = values[:split], dict(zip(self._keywords, values[split:], strict=True))

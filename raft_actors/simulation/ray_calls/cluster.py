@@ -17,18 +17,19 @@ from raft_actors.simulation.durations import RangeMs, draw_us
 from raft_actors.simulation.event_loop import BUSY_ITERATION_US
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.ray_calls.actors import Actor, SimulatedHandle
-from raft_actors.simulation.ray_calls.calls import RemoteCall, checked_options, finish
+from raft_actors.simulation.ray_calls.calls import RemoteCall, checked_options, finish, running_call
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Parcel, RayWorker, Ref, calling_worker, loss
 from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.tasks.retries import TASK_RETRIES, Retries, with_reason
 from raft_actors.simulation.tasks.task import SimulatedTask
+from raft_actors.simulation.tasks.variables import Variables
 from raft_actors.simulation.timeline import SECOND_US
 from raft_actors.simulation.virtual_time import VirtualTime
 
 SIMULATED: Final = (
     *("ray.init", "ray.shutdown", "ray.put", "ray.get", "ray.wait", "ray.kill", "ray.get_actor"),
-    *("function.remote", "Actor.remote"),
+    *("ray.cancel", "ray.get_runtime_context", "function.remote", "Actor.remote"),
 )
 HOP_MS: Final = (0.2, 2)
 """How long a call or a reply is on its way."""
@@ -45,6 +46,30 @@ class _InitResult(ExitStack):
         reject(f"ray.init().{name}")
 
 
+class _RuntimeContext:
+    """Like Ray's, it describes the process and the call that ask. The ids are as long as Ray's."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        worker, call = calling_worker(), running_call.get()
+        actor = worker.cluster.actors.get(worker.process.label)
+        answers: dict[str, Any] = {
+            "get_job_id": lambda: f"{worker.job.number:08x}",
+            "get_node_id": lambda: f"{1:056x}",
+            "get_worker_id": lambda: f"{worker.number:056x}",
+            "get_task_id": lambda: call and f"{call.number:048x}",
+            "get_actor_id": lambda: actor and f"{actor.number:032x}",
+            "get_actor_name": lambda: actor and actor.options.get("name", ""),
+        }
+        if actor is not None:
+            answers["was_current_actor_reconstructed"] = len(actor.task.processes) > 1
+            answers["current_actor"] = SimulatedHandle(actor, None, worker)
+        if call is not None and not (actor and actor.is_async):
+            answers["is_canceled"] = lambda: call.is_cancelled and worker.process.now_us >= call.learns_of_cancel_us
+        return answers[name] if name in answers else reject(f"the runtime context's {name}")
+
+
 class VirtualRay:
     """`add_task` takes a label and the further arguments of `SimulatedTask`, and adds that task to `tasks`."""
 
@@ -56,6 +81,8 @@ class VirtualRay:
         self.numbers = itertools.count(1)
         self.outside: dict[int, object] = {}
         """The things of `Simulation.outside`, by their ids."""
+        self.variables = Variables(self.outside)
+        time.before_scenario = self.variables.check
         self.actors: dict[str, Actor] = {}
         """By label."""
         self.names: dict[tuple[str | None, str | None], Actor] = {}
@@ -91,9 +118,9 @@ class VirtualRay:
         label = f"{name}-{self._label_counts[name]}"
         return self.new_label(name) if label in self._tasks else label
 
-    def worker_of(self, process: TaskProcess, namespace: str | None = None) -> RayWorker:
+    def worker_of(self, process: TaskProcess, owner: RayWorker | None = None) -> RayWorker:
         if (worker := self._workers.get(process)) is None:
-            worker = self._workers[process] = RayWorker(self, process, namespace)
+            worker = self._workers[process] = RayWorker(self, process, owner)
             process.at_kill.append(lambda: worker.end(self._tasks[process.label].cause_of_death))
             if self._tasks[process.label].is_plain:
                 self.drivers.add(process.label)
@@ -111,19 +138,21 @@ class VirtualRay:
             process = self._tasks[label].process
             process.pid = FIRST_PID + len(self.pids)
             self.pids[process.pid] = process
-            worker = self.worker_of(process, owner.namespace)
+            worker = self.worker_of(process, owner)
+            if worker.job.process.label in self.drivers:
+                worker.job.owned[worker.end_with_job] = None
             process.wait_until(None, self.hop_us() / SECOND_US)
             main(worker)
 
         self._add_task(label, run, retries=retries, give_up=give_up)
         return self._tasks[label]
 
-    def export(self, key: object, code: Any) -> Parcel:
+    def export(self, key: object, code: Callable[[], Any]) -> Parcel:
         """Like Ray, copies a function or a class, with its globals and its closure, at its first use."""
         if self._label_counts.total() >= PROCESSES_MAX:
             reject(f"a program with more than {PROCESSES_MAX:,} tasks and actors", "give it a smaller input")
         if key not in self._exported:
-            self._exported[key] = Parcel(code)
+            self._exported[key] = Parcel(code())
         return self._exported[key]
 
     def reply(self, call: RemoteCall, deliver: Callable[[], object]) -> None:
@@ -202,16 +231,29 @@ class VirtualRay:
         if type(actor) is not SimulatedHandle or self.actors.get((target := actor._of_actor).label) is not target:
             reject("ray.kill of an actor outside this simulation")
         words = f"is killed by ray.kill in {caller.process.label}"
-        if no_restart:
-            self.on_death(target.label, words)
-            target.die(f"{caller.process.label!r} has called ray.kill")
-            caller.process.wait_until(None, 0)  # the caller may have died with the actor
-        else:
-            self.time.after(self.hop_us(), lambda: self.crash(self._tasks[target.label].process, words))
+        target.has_name &= not no_restart
+
+        def arrive() -> None:
+            if not no_restart:
+                self.crash(target.task.process, words)
+            elif target.death is None:
+                self.on_death(target.label, words)
+                target.die(f"{caller.process.label!r} has called ray.kill")
+
+        self.time.after(self.hop_us(), arrive)  # the actor runs until then, although the caller continues
+
+    def _cancel(self, caller: RayWorker, ray_waitable: Any, *, force: bool = False, recursive: bool = True) -> None:
+        if (call := _checked_refs([ray_waitable], TypeError)[0]._call) is not None:
+            if force and call.actor is not None:
+                raise ValueError("ray.cancel takes no force=True for a call of an actor")
+            self.time.after(self.hop_us(), partial(call.cancel, force=force, recursive=recursive))
+
+    def _get_runtime_context(self, caller: RayWorker) -> _RuntimeContext:
+        return _RuntimeContext()
 
     def _get_actor(self, caller: RayWorker, name: str, namespace: str | None = None) -> SimulatedHandle:
         caller.process.wait_until(None, self.hop_us() / SECOND_US)
-        if (actor := self.names.get((namespace or caller.namespace, name))) is None or actor.death:
+        if (actor := self.names.get((namespace or caller.namespace, name))) is None or not actor.has_name:
             error = ValueError(f"Failed to look up actor with name {name!r}")
             raise error if actor is None else with_reason(error, self._tasks[actor.label].cause_of_death)
         return SimulatedHandle(actor, None, caller)
@@ -221,7 +263,7 @@ class VirtualRay:
         if options.get("name") == "" or (given.get("get_if_exists") and "name" not in given):
             raise ValueError("the actor's name is empty")
         actor = self.names.get((given.get("namespace", caller.namespace), given.get("name")))
-        if actor is None or actor.death:
+        if actor is None or not actor.has_name:
             return Actor(caller, internals.plain_class(factory), args, kwargs, given).first_handle(caller)
         if not given.get("get_if_exists"):
             raise ActorAlreadyExistsError(f"The name {given['name']} is already taken")
@@ -231,7 +273,7 @@ class VirtualRay:
         function, options = internals.function_and_options(remote, options)
         options = checked_options(options)
         retries = Retries(options.get("max_retries", TASK_RETRIES), options.get("retry_exceptions", False))
-        code = self.export(remote, function)
+        code = self.export(remote, lambda: function)
         call = RemoteCall(caller, function.__name__, function, args, kwargs, retries, options.get("num_returns", 1))
         label = self.new_label(function.__name__)
 
@@ -242,7 +284,7 @@ class VirtualRay:
             worker.process.wait_until(lambda: not self.unsent_replies[worker.process], None)
 
         def start() -> None:
-            if caller.death is None:
+            if caller.death is None and not call.is_cancelled:
                 task = self.start_process(label, caller, run, retries, lambda x: call.fail(loss(WorkerCrashedError, x)))
                 caller.owned[task.cancel] = None
 

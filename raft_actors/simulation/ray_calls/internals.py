@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
@@ -30,6 +31,8 @@ CONNECTIONS: Final = {"core_worker", "gcs_client"}
 RELEASES: Final = ("remove_object_ref_reference", "remove_actor_handle_reference")
 """What Ray calls on a connection when Python frees a real ref or handle, which may happen in any thread."""
 METHOD_OPTIONS: Final = ("num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport")
+TERMINATE: Final = "__ray_terminate__"
+"""The method with which `Queue.shutdown` ends its actor. Under another name, it would be rejected."""
 
 SIMULATED_CALLS: Final = Ability(
     _WORKER,
@@ -71,6 +74,6 @@ def plain_class(actor_class: Any) -> Any:
     return actor_class.__ray_actor_class__
 
 
-def method_options(method: object) -> dict[str, Any]:
-    """Returns the arguments of the method's `@ray.method`."""
-    return {name: getattr(method, f"__ray_{name}__", None) for name in METHOD_OPTIONS}
+def method_options(method: Any) -> dict[str, Any]:
+    """Returns the arguments of the method's `@ray.method`. Like Ray, it looks only below all other decorators."""
+    return {name: getattr(inspect.unwrap(method), f"__ray_{name}__", None) for name in METHOD_OPTIONS}

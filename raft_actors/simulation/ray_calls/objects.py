@@ -34,7 +34,7 @@ from raft_actors.simulation.tasks.retries import with_reason
 from raft_actors.simulation.tasks.task import copier
 
 INLINE_BYTES_MAX: Final = 100 * 1024
-"""Ray sends a result of up to this size along with its ref."""
+"""Ray sends a result of up to this size along with its ref, and an argument along with its call."""
 _CLIENTS: Final = (Client, Group, AsyncGroup)
 _NOT_PICKLED: Final = (type, ActorClass, RemoteFunction, ray.ObjectRef, ActorHandle, *_CLIENTS)
 """A class is shared because, within one process, cloudpickle would write the copy's attributes into the original."""
@@ -43,8 +43,12 @@ _NOT_PICKLED: Final = (type, ActorClass, RemoteFunction, ray.ObjectRef, ActorHan
 class RayWorker:
     """A process as Ray sees it, whether it runs a driver, a task or an actor. `cluster` is its `VirtualRay`."""
 
-    def __init__(self, cluster: Any, process: TaskProcess, namespace: str | None) -> None:
-        self.cluster, self.process, self.namespace = cluster, process, namespace
+    def __init__(self, cluster: Any, process: TaskProcess, owner: RayWorker | None) -> None:
+        self.cluster, self.process, self.number = cluster, process, next(cluster.numbers)
+        self.namespace: str | None = owner.namespace if owner else None
+        self.job: RayWorker = owner.job if owner else self
+        """The worker of `Simulation.task` from which it descends."""
+        self.is_detached: bool = owner is not None and owner.is_detached
         self.owned: dict[Callable[[str], object], None] = {}
         """Ends each unfinished ref, task and actor that the worker has created. It gets the reason."""
         self.handles = WeakValueDictionary[int, Any]()
@@ -58,6 +62,12 @@ class RayWorker:
         self.owned.clear()
         for handle in self.handles.values():  # the stack of a killed process stays until the simulation ends
             handle._lifeline = None
+
+    def end_with_job(self, reason: str) -> None:
+        """Ray also ends the idle worker of a finished task, and so whatever that task has started."""
+        if not self.is_detached:
+            self.end(reason)
+            self.process.kill()
 
     def wake(self) -> None:
         """Lets the process check again what it waits for."""
@@ -90,7 +100,7 @@ class Parcel:
         pickler.outside, pickler.parts = calling_worker().cluster.outside, []
         pickler.dump(value)
         self._data, self._buffers, self._parts = file.getvalue(), [bytes(each.raw()) for each in buffers], pickler.parts
-        self.size = len(self._data) + sum(map(len, self._buffers))
+        self.is_large = len(self._data) + sum(map(len, self._buffers)) > INLINE_BYTES_MAX
 
     def open(self) -> Any:
         unpickler = _Unpickler(io.BytesIO(self._data), buffers=self._buffers)
@@ -170,9 +180,9 @@ class Ref(RefOrHandle):
 
     __class__ = property(lambda _: ray.ObjectRef)
 
-    def __init__(self, owner: RayWorker, put: Parcel | None = None) -> None:
+    def __init__(self, owner: RayWorker, put: Parcel | None = None, call: Any = None) -> None:
         self._number: int = next(owner.cluster.numbers)
-        self._owner, self._is_put = owner, put is not None
+        self._owner, self._is_put, self._call = owner, put is not None, call
         self._outcome: Outcome | None = put
         self._holders: set[RayWorker] = set()
         """The workers that have got the result along with the ref, and so do not need its owner."""
@@ -201,7 +211,7 @@ class Ref(RefOrHandle):
         return f"ObjectRef({self._number:016x})"
 
     def _for_receiver(self) -> Callable[[RayWorker], Any]:
-        is_large = isinstance(self._outcome, Parcel) and self._outcome.size > INLINE_BYTES_MAX
+        is_large = isinstance(self._outcome, Parcel) and self._outcome.is_large
         return (lambda _: self) if self._outcome is None or self._is_put or is_large else self._held_by
 
     def _held_by(self, worker: RayWorker) -> Ref:
@@ -209,7 +219,7 @@ class Ref(RefOrHandle):
         return self
 
     def _end(self, outcome: Outcome) -> None:
-        self._outcome = self._outcome or outcome
+        self._outcome, self._call = self._outcome or outcome, None
         self._owner.owned.pop(self._lose, None)
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters:

@@ -71,8 +71,8 @@ class SimulatedTask:
         at_most_once: bool = False,
     ) -> None:
         self.is_plain, self.is_remote = retries is None, give_up is not None
-        self._all_retries = retries or Retries(-1)
-        self._retries = replace(self._all_retries, left=0) if at_most_once else replace(self._all_retries)
+        self._retries = Retries(0) if at_most_once else retries or Retries(-1)  # a remote call spends these too
+        self._all_retries = replace(self._retries)
         self._give_up = give_up or (lambda reason: self._end(None, with_reason(WorkerCrashedError(), reason)))
         self._was_hit = False
         """Whether an injected kill has spent one of the retries."""

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import operator
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import ray
 
 from raft_actors import ConfigError, UnsupportedEnvironment, explore, simulate
 from tests.support.cluster.world import PATIENCE_S, eventually
-from tests.support.simulation.like_ray import CASES, Log
+from tests.support.simulation.like_ray import CASES, ORPHAN_SURVIVES, Log
 from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster")]
@@ -88,6 +91,28 @@ def test_a_real_handle_may_be_freed_in_a_task() -> None:
 def test_ray_gives_the_outcome_in_the_table_timing_sensitive(name: str, tmp_path: Path) -> None:
     """The programs give Ray a minute for each step."""
     assert CASES[name].program(Log(tmp_path / "log")) == CASES[name].outcome
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("lifetime", ORPHAN_SURVIVES)
+def test_ray_ends_what_a_finished_task_has_started_with_the_job(lifetime: str | None, tmp_path: Path) -> None:
+    log = Log(tmp_path / "log")
+    driver = (
+        "import pathlib, ray; from tests.support.simulation.like_ray import Log, job_with_an_orphan\n"
+        f"ray.init(address={ray.get_runtime_context().gcs_address!r})\n"
+        f"job_with_an_orphan(Log(pathlib.Path({str(log.path)!r})), {lifetime!r})"
+    )
+    subprocess.run([sys.executable, "-c", driver], cwd=Path(__file__).parents[3], check=True, timeout=200)
+    try:
+        if ORPHAN_SURVIVES[lifetime]:
+            assert log.until("tick", log.count("tick") + 60)
+        else:
+            eventually(lambda: not psutil.pid_exists(int(log.all()[0])))
+    finally:
+        log.add("end")
+        with contextlib.suppress(ValueError):
+            ray.kill(ray.get_actor("starter", f"orphan-{lifetime}"))
 
 
 @pytest.mark.slow_cluster

@@ -12,7 +12,9 @@ delay cannot change its outcome.
 from __future__ import annotations
 
 import asyncio
+import collections
 import concurrent.futures
+import functools
 import os
 import pickle
 import signal
@@ -563,7 +565,7 @@ def imported_base_class_is_not_pickled(log):
     return outcome(Derived.remote().ask.remote())
 
 
-@on_ray(1, is_simulated=False)
+@on_ray(1)
 def imported_class_with_a_container_of_locks(log):
     return outcome(ray.remote(LibraryWithLocks).remote().count.remote())
 
@@ -583,7 +585,7 @@ def options_of_a_method(log):
 # -- the edge of the subset -------------------------------------------------------------------------------------------
 
 
-@on_ray(("Task:TaskCancelledError", ["began", "finally"]), is_simulated=False)
+@on_ray(("Task:TaskCancelledError", ["began", "finally"]))
 def cancel(log):
     @ray.remote
     def work():
@@ -629,7 +631,7 @@ def placement_group(log):
     return ready
 
 
-@on_ray(True, is_simulated=False)
+@on_ray(True)
 def runtime_context(log):
     @ray.remote(max_restarts=1, max_task_retries=1)
     class Aware:
@@ -1205,3 +1207,386 @@ def sys_exit_in_an_actor(log):
 def pickled_handle(log):
     actor = worker(log)
     return outcome(pickle.loads(pickle.dumps(actor)).ping.remote())
+
+
+# -- what a crash, a kill and the end of an owner leave behind ---------------------------------------------------------
+
+
+class ImportedBase:
+    imported, count = set(), 0
+
+
+@on_ray([([1, 1, 1, 1], 1), ([2, 2, 2, 2], 2), ([1, 1, 1, 1], 1)])
+def class_attributes_die_with_the_actor(log):
+    class Base(ImportedBase):
+        inherited = set()
+
+    class Cache:
+        def __init__(self):
+            self.keys = []
+
+    @ray.remote(max_restarts=1)
+    class Sender(Base):
+        recent, cache = collections.deque(), Cache()
+
+        def note(self, key):
+            self.imported.add(key), self.inherited.add(key), self.recent.append(key), self.cache.keys.append(key)
+            ImportedBase.count += 1
+            kept = ImportedBase.imported, Base.inherited, self.recent, self.cache.keys
+            return list(map(len, kept)), self.count
+
+        def crash(self):
+            os._exit(1)
+
+    sender = Sender.remote()
+    before = ray.get([sender.note.remote(key) for key in "ab"])
+    outcome(sender.crash.remote())
+    return [*before, settled(lambda: sender.note.remote("c"))]
+
+
+@functools.cache
+def cached_list():
+    return []
+
+
+@on_ray([["a"], ["b"], ["a", "c"]])
+def each_process_has_its_own_cache(log):
+    @ray.remote(num_cpus=0)
+    class Keeper:
+        def keep(self, word):
+            cached_list().append(word)
+            return cached_list()
+
+    first, second = Keeper.remote(), Keeper.remote()
+    return [ray.get(actor.keep.remote(word)) for actor, word in zip((first, second, first), "abc", strict=True)]
+
+
+def uses_of_a_name(log, name):
+    time.sleep(2)  # nothing must happen in this time
+    again = outcome(worker(log, name=name, get_if_exists=True).ping.remote())
+    return again if isinstance(again, str) else "new"
+
+
+@on_ray(("ActorDiedError", False, "ActorAlreadyExistsError", True))
+def crashed_actor_keeps_its_name_until_its_last_handle_is_dropped(log):
+    first = worker(log, name="crashed")
+    outcome(first.crash.remote())
+    seen = uses_of_a_name(log, "crashed"), is_free("crashed"), attempt(worker, log, name="crashed")
+    del first
+    return *seen, until(lambda: is_free("crashed"), 10)
+
+
+@on_ray(("ActorDiedError", True))
+def kill_frees_the_name_of_a_crashed_actor(log):
+    first = worker(log, name="crashed-and-killed")
+    seen = outcome(first.crash.remote())
+    ray.kill(first)
+    return seen, until(lambda: is_free("crashed-and-killed"), 10)
+
+
+@on_ray("new")
+def crash_frees_the_name_of_a_detached_actor(log):
+    outcome((first := worker(log, name="detached", lifetime="detached")).crash.remote())
+    return uses_of_a_name(log, "detached")
+
+
+@on_ray("ActorDiedError")
+def actor_whose_constructor_has_raised_keeps_its_name(log):
+    @ray.remote
+    class Broken:
+        def __init__(self):
+            raise KeyError
+
+        def ping(self):
+            pass
+
+    outcome((first := Broken.options(name="broken").remote()).ping.remote())
+    return uses_of_a_name(log, "broken")
+
+
+@on_ray(True)
+def killed_actor_may_still_write(log):
+    @ray.remote(num_cpus=0)
+    class Writer:
+        def write(self, path):
+            while True:
+                with open(path, "a") as file:
+                    file.write("x")
+                time.sleep(0.0005)
+
+    def writes_late(path):
+        (writer := Writer.remote()).write.remote(path)
+        until(path.exists), ray.kill(writer)
+        size = path.stat().st_size
+        time.sleep(0.5)
+        return path.stat().st_size > size
+
+    return any(writes_late(log.path.with_suffix(f".{number}")) for number in range(30))
+
+
+@on_ray([10, "ActorDiedError"])
+def large_argument_is_lost_with_its_sender(log):
+    @ray.remote(num_cpus=0, max_restarts=-1)
+    class Model:
+        def __init__(self, weights):
+            self.weights = weights
+
+        def size(self):
+            return len(self.weights)
+
+        def crash(self):
+            os._exit(1)
+
+    @ray.remote(num_cpus=0)
+    class Creator:
+        def create(self, size):
+            ray.get(Model.options(name=f"model-{size}", lifetime="detached").remote(bytes(size)).size.remote())
+
+    creator, sizes = Creator.options(name="creator").remote(), (10, 200_000)
+    ray.get([creator.create.remote(size) for size in sizes]), ray.kill(creator)
+    until(lambda: outcome(creator.create.remote(None)) == "ActorDiedError"), time.sleep(2)
+    models = [ray.get_actor(f"model-{size}") for size in sizes]
+    seen = [outcome(model.crash.remote()) and settled(model.size.remote) for model in models]
+    list(map(ray.kill, models))
+    return seen
+
+
+@on_ray((1, 3))
+def ray_method_counts_only_below_another_decorator(log):
+    def timed(method):
+        return functools.wraps(method)(lambda *arguments: method(*arguments))
+
+    @ray.remote
+    class Sender:
+        @ray.method(max_task_retries=2, retry_exceptions=True)
+        @timed
+        def above(self):
+            raise KeyError(log.add("above"))
+
+        @timed
+        @ray.method(max_task_retries=2, retry_exceptions=True)
+        def below(self):
+            raise KeyError(log.add("below"))
+
+    sender = Sender.remote()
+    outcome(sender.above.remote()), outcome(sender.below.remote())
+    return log.count("above"), log.count("below")
+
+
+@on_ray(("WorkerCrashedError", 3))
+def crashes_and_exceptions_share_a_tasks_retries(log):
+    @ray.remote(max_retries=2, retry_exceptions=True)
+    def work():
+        raise KeyError if log.add("run") == 1 else os._exit(1)
+
+    return outcome(work.remote()), log.count("run")
+
+
+@on_ray("ready")
+def async_constructor(log):
+    @ray.remote
+    class Service:
+        async def __init__(self):
+            await asyncio.sleep(0.1)
+            self.state = "ready"
+
+        async def ask(self):
+            return self.state
+
+    return outcome(Service.remote().ask.remote())
+
+
+# -- after Ray's documentation: fault tolerance -----------------------------------------------------------------------
+
+
+def endless(log, **options):
+    @ray.remote(num_cpus=0)
+    def work():
+        try:
+            log.add("began"), log.until("end")
+        finally:
+            log.add("finally")
+
+    return work.options(**options).remote()
+
+
+@on_ray(("TaskCancelledError", ["began"]))
+def cancel_by_force(log):
+    ref = endless(log)
+    log.until("began"), ray.cancel(ref, force=True)
+    return outcome(ref), log.all()
+
+
+@on_ray(("Task:TaskCancelledError", 1))
+def cancelled_task_is_not_retried(log):
+    ref = endless(log, retry_exceptions=True)
+    log.until("began"), ray.cancel(ref)
+    return outcome(ref), log.count("began")
+
+
+@on_ray((7, "TypeError"))
+def cancel_after_the_end(log):
+    ray.get(ref := ray.remote(lambda: 7).remote()), ray.cancel(ref)
+    return outcome(ref), attempt(ray.cancel, [ref])
+
+
+@on_ray("caught")
+def task_that_catches_its_cancellation(log):
+    @ray.remote
+    def work():
+        try:
+            log.add("began"), log.until("never")
+        except KeyboardInterrupt:
+            return "caught"
+
+    ref = work.remote()
+    log.until("began"), ray.cancel(ref)
+    return outcome(ref)
+
+
+@on_ray([True, False])
+def cancel_reaches_the_children(log):
+    def reaches(recursive, count):
+        parent = ray.remote(num_cpus=0)(lambda: ray.get(endless(log))).remote()
+        log.until("began", count), ray.cancel(parent, recursive=recursive), outcome(parent)
+        return log.until("finally", count, 60 if recursive else 2)
+
+    seen = [reaches(True, 1), reaches(False, 2)]
+    log.add("end")
+    return seen
+
+
+@on_ray(("ValueError", "TaskCancelledError", ["began", "True"], "pong"))
+def plain_actor_can_poll_for_a_cancellation(log):
+    @ray.remote
+    class Poller:
+        def poll(self):
+            log.add("began"), log.add(until(ray.get_runtime_context().is_canceled))
+
+        def ping(self):
+            return "pong"
+
+    actor = Poller.remote()
+    running = actor.poll.remote()
+    log.until("began")
+    forced = attempt(ray.cancel, running, force=True)
+    ray.cancel(running)
+    return forced, outcome(running), log.all(), outcome(actor.ping.remote())
+
+
+@on_ray(True)
+def cancelled_call_that_waits_in_a_plain_actor_may_run_unaware(log):
+    @ray.remote
+    class Sender:
+        def hold(self, count):
+            log.add("began"), log.until("go", count)
+
+        def send(self):
+            log.add(ray.get_runtime_context().is_canceled())
+
+    def runs_unaware(actor, count):
+        _, queued = actor.hold.remote(count), actor.send.remote()
+        log.until("began", count), time.sleep(0.5), ray.cancel(queued), time.sleep(0.5), log.add("go")
+        return outcome(queued) == "TaskCancelledError" and log.all()[-1] == "False"
+
+    return any(runs_unaware(Sender.remote(), count) for count in range(1, 30))
+
+
+@on_ray(("Task:TaskCancelledError", ["began", "cancelled"]))
+def cancel_a_call_of_an_async_actor(log):
+    @ray.remote
+    class Sleeper:
+        async def sleep(self):
+            try:
+                log.add("began"), await asyncio.sleep(100)
+            except asyncio.CancelledError:
+                log.add("cancelled")
+                raise
+
+    actor = Sleeper.remote()
+    ref = actor.sleep.remote()
+    log.until("began"), ray.cancel(ref)
+    return outcome(ref), log.until("cancelled") and log.all()
+
+
+@on_ray(("ActorDiedError", None))
+def queue_shutdown(log):
+    queue = Queue()
+    actor = queue.actor
+    queue.put(1), queue.shutdown()
+    return outcome(actor.qsize.remote()), queue.actor
+
+
+@on_ray((1, "ActorDiedError", "ActorDiedError", "ActorDiedError"))
+def terminate_comes_after_earlier_calls_and_is_final(log):
+    actor = worker(log, name="terminated", max_restarts=1)
+    refs = actor.ping.remote(), actor.__ray_terminate__.remote()
+    return *map(outcome, refs), outcome(actor.ping.remote()), uses_of_a_name(log, "terminated")
+
+
+def ids():
+    context = ray.get_runtime_context()
+    return [getattr(context, f"get_{kind}_id")() for kind in ("job", "node", "worker", "task", "actor")]
+
+
+@on_ray(([8, 56, 56, None, None], [8, 56, 56, 48, None], [True, True, False, False, True], 1))
+def ids_of_a_driver_and_a_task(log):
+    @ray.remote
+    def work():
+        log.add(ray.get_runtime_context().get_task_id())
+        return os._exit(1) if len(log.all()) == 1 else ids()
+
+    own, other = ids(), ray.get(work.remote())
+    lengths = [[each and len(each) for each in found] for found in (own, other)]
+    return *lengths, [a == b for a, b in zip(own, other, strict=True)], len(set(log.all()))
+
+
+@on_ray(([True, True, False, False, True], 32, [False, "aware", True], [True, "aware", True]))
+def context_of_an_actor_across_a_restart(log):
+    @ray.remote(max_restarts=1)
+    class Aware:
+        def __init__(self):
+            self.is_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+
+        def ask(self):
+            context = ray.get_runtime_context()
+            is_itself = context.current_actor == ray.get_actor("aware")
+            return ids(), [self.is_restarted, context.get_actor_name(), is_itself]
+
+        def crash(self):
+            os._exit(1)
+
+    actor = Aware.options(name="aware").remote()
+    first, before = ray.get(actor.ask.remote())
+    outcome(actor.crash.remote())
+    second, after = settled(actor.ask.remote)
+    return [a == b for a, b in zip(first, second, strict=True)], len(first[4]), before, after
+
+
+@on_ray({}, is_simulated=False)
+def resources_in_the_runtime_context(log):
+    return ray.get(ray.remote(num_cpus=0)(lambda: ray.get_runtime_context().get_assigned_resources()).remote())
+
+
+# -- a whole job, whose outcome shows only after its driver has ended --------------------------------------------------
+
+
+def job_with_an_orphan(log, lifetime):
+    """A finished task leaves a child that ticks until "end". It outlives the job only below a detached actor."""
+
+    @ray.remote(num_cpus=0)
+    def child():
+        log.add(os.getpid()), until(lambda: log.add("tick") and log.count("end"), 120)
+
+    @ray.remote(num_cpus=0)
+    class Starter:
+        def start(self):
+            ray.get(ray.remote(num_cpus=0)(lambda: [child.remote()]).remote())
+
+    starter = Starter.options(name="starter", namespace=f"orphan-{lifetime}", lifetime=lifetime).remote()
+    ray.get(starter.start.remote())
+    assert log.until("tick")
+
+
+ORPHAN_SURVIVES = {None: False, "detached": True}
+"""By the `lifetime` of `job_with_an_orphan`."""

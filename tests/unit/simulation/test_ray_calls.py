@@ -21,7 +21,7 @@ from raft_actors import ConfigError, Counterexample, TimeLimitReached, Unsupport
 from raft_actors.simulation.ray_calls import calls, cluster
 from tests.support.repository.blocks import DOCS
 from tests.support.simulation import examples
-from tests.support.simulation.like_ray import CASES, Log
+from tests.support.simulation.like_ray import CASES, ORPHAN_SURVIVES, Log, job_with_an_orphan
 from tests.support.simulation.no_real_ray import allow_ray_init
 from tests.support.simulation.planted_bugs import Sim
 
@@ -101,7 +101,8 @@ class TestLikeRay:
 class TestProcesses:
     def test_faults_take_an_actors_label(self, sim: Sim) -> None:
         ticks = sim.outside([])
-        sim.task(lambda: ray.get(Cell.options(max_restarts=1, max_task_retries=1).remote().tick.remote(ticks)))
+        cell = Cell.options(max_restarts=1, max_task_retries=1)
+        job = sim.task(lambda: ray.get(cell.remote().tick.remote(ticks)), at_most_once=True)
         sim.sleep(0.5)
         sim.faults.pause("Cell-1", for_s=3)
         sim.sleep(2.9)
@@ -110,8 +111,8 @@ class TestProcesses:
         sim.sleep(3)
         assert len(ticks) > 1
         sim.faults.kill("Cell-1")
-        with pytest.raises(ActorDiedError):
-            sim.sleep(1)
+        sim.sleep(1)
+        assert job.result() is None
 
     @pytest.mark.parametrize("ending", ["returns", "shuts Ray down", "is killed"])
     def test_a_drivers_actors_end_with_its_job(self, sim: Sim, ending: str) -> None:
@@ -130,6 +131,52 @@ class TestProcesses:
         sim.task(main)
         sim.sleep(4.5)
         assert (len(owned), len(detached)) == (2, 5)
+
+    @pytest.mark.parametrize("lifetime", ORPHAN_SURVIVES)
+    def test_what_a_finished_task_has_started_ends_with_the_job(self, sim: Sim, tmp_path: Path, lifetime: Any) -> None:
+        sim.gather(sim.task(job_with_an_orphan, log := Log(tmp_path / "log"), lifetime))
+        count = log.count("tick")
+        sim.sleep(1)
+        assert (log.count("tick") > count) == ORPHAN_SURVIVES[lifetime]
+
+    def test_a_cancelled_call_does_not_wait_for_its_argument_or_run(self, sim: Sim) -> None:
+        """It is no row of the table, since Ray 2.61 may abort the driver when the argument arrives."""
+
+        def main() -> Any:
+            cell, slow = Cell.remote(), ray.remote(lambda: time.sleep(9) or 7).remote()
+            for ref in (cell.write.remote(slow), ray.remote(lambda x: ray.get(cell.write.remote(x))).remote(slow)):
+                ray.cancel(ref)
+                with pytest.raises(ray.exceptions.TaskCancelledError):
+                    ray.get(ref, timeout=1)
+            early = ray.get(cell.read.remote(), timeout=1)
+            time.sleep(10)
+            return early, ray.get(cell.read.remote())
+
+        assert sim.gather(sim.task(main)) == [(0, 0)]
+
+    @pytest.mark.parametrize("wait", ["claim", "asyncio"])
+    def test_a_cancelled_task_stops_in_any_wait(self, sim: Sim, wait: str) -> None:
+        @ray.remote
+        def work() -> None:
+            store = kv.connect(timeout_s=None)
+
+            async def later() -> None:
+                await asyncio.sleep(2)
+                await store.aio.put("late", True)
+
+            store.queue("jobs").claim(ttl_s=5) if wait == "claim" else asyncio.run(later())
+            store.put("late", True)
+
+        def main() -> None:
+            ref = work.remote()
+            time.sleep(1)
+            ray.cancel(ref)
+            with pytest.raises(ray.exceptions.TaskCancelledError):
+                ray.get(ref)
+            time.sleep(5)
+
+        sim.gather(sim.task(main))
+        assert sim.connect().get("late") is None
 
     def test_a_drivers_namespace_is_that_of_its_tasks(self, sim: Sim) -> None:
         def main() -> Any:
@@ -263,7 +310,7 @@ class TestExplore:
 
     def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
         def main(is_dropped: bool) -> None:
-            held = [Cell.options(name="cell").remote()]
+            held = [Cell.options(name="cell", lifetime=None if is_dropped else "detached").remote()]
             ray.get(held[0].read.remote())
             if is_dropped:
                 held.clear()
@@ -324,7 +371,7 @@ class TestExplore:
 
         message = str(failure_of(driving(lambda: ray.get(Member.remote().ping.remote()))))
         assert re.search(r'in __init__ \(test_ray_calls.py:\d+\): kv.connect\(\).put\("joined"', message)
-        assert "Calls may fail under faults" in message
+        assert re.search(r"Calls may fail under faults.*kv\.connect\(name, timeout_s=None\) in a task", message)
 
     def test_a_supervisor_of_actors_without_restarts_is_tested_and_the_driver_is_not_killed(self) -> None:
         def scenario(sim: Sim) -> None:

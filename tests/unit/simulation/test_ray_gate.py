@@ -33,7 +33,10 @@ from tests.support.simulation.planted_bugs import Sim
 
 pytestmark = pytest.mark.long
 
-ANSWERED = {"init", "shutdown", "is_initialized", "get", "put", "wait", "kill", "get_actor", "get_node_ip_address"}
+ANSWERED = {
+    *("init", "shutdown", "is_initialized", "get", "put", "wait", "kill", "cancel", "get_actor"),
+    *("get_runtime_context", "get_node_ip_address"),
+}
 
 
 @pytest.fixture(autouse=True)

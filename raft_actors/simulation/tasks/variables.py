@@ -1,0 +1,142 @@
+"""Keeps the variables of a user's modules and classes from surviving a crash, although all processes share them.
+
+Each process has its own `functools.cache`s, and an actor also its own class attributes. Any other change of a variable
+that the tasks' code names ends a search. With a fresh copy, a check of a global list of emails would pass in silence.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import pickle
+import sys
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from importlib.util import find_spec
+from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from typing import Any, Final
+
+from ray.actor import ActorClass
+from ray.remote_function import RemoteFunction
+
+from raft_actors.client.redirection import this_thread
+from raft_actors.errors import ConfigError
+from raft_actors.kv import cpython
+from raft_actors.simulation.places import is_users
+
+CHANGED: Final = (
+    "a task has changed {}, which survives a crash only in a simulation: keep that state in an actor, or get it from "
+    "a function with functools.cache. If it stands for the outside world, pass the object or its module to sim.outside"
+)
+_CACHE: Final[Any] = type(functools.cache(len))
+
+
+class Variables(pickle.Pickler):
+    """Compares hashes of pickles, because a pickler reads large tables quickly, and skips what its memo holds."""
+
+    def __init__(self, outside: Mapping[int, object]) -> None:
+        self._outside, self._hash, self._hashes = outside, sha256(), dict[tuple[str, int], bytes]()
+        super().__init__(SimpleNamespace(write=lambda data: self._hash.update(data)), protocol=4)  # noqa: PLW0108
+        self.roots: list[object] = []
+        """The functions and the arguments of `Simulation.task`."""
+        self.caches: dict[tuple[Any, str], Any] = {}
+        """By module or class, and name."""
+        self.is_check_due = False
+        """Set for a new task, and by a kill: the next process might undo a change that the killed one has left."""
+
+    def before_turn(self, own: dict[tuple[Any, str], Any]) -> None:
+        """`own` has the variables of which the process has its own value. It gets the caches that it lacks."""
+        if self.is_check_due or (this_thread.note_misuse and not self._hashes):
+            self._hashes, self.is_check_due = self.check() or self._read(), False
+        fresh = functools.cache(lambda cache: functools.lru_cache(**cache.cache_parameters())(cache.__wrapped__))
+        own.update({key: fresh(cache) for key, cache in self.caches.items() if key not in own})
+
+    def check(self) -> dict[tuple[str, int], bytes]:
+        """Tells a search of any change since the last check. The scenario may then change what it likes."""
+        before, self._hashes = self._hashes, {}
+        for key, found in (hashes := self._read() if before and this_thread.note_misuse else {}).items():
+            if key[0] and before.get(key, found) != found and this_thread.note_misuse:
+                this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
+        return hashes
+
+    def _read(self) -> dict[tuple[str, int], bytes]:
+        """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""
+        self._queue: list[tuple[str, int, object]] = [("", 0, self.roots)]
+        self._seen, hashes = set[object](), {}
+        for name, space, value in self._queue:
+            if not name or (name, space) not in hashes:
+                self.memo, self._hash = {key: (0, thing) for key, thing in self._outside.items()}, sha256()
+                with suppress(RecursionError):
+                    self.dump(value)
+                hashes[name, space] = self._hash.digest()
+        return hashes
+
+    def reducer_override(self, thing: Any) -> Any:
+        return NotImplemented if thing is list else (list, (), None, iter(self._state_of(thing, type(thing))))
+
+    def _state_of(self, thing: Any, kind: type) -> list[Any]:
+        if issubclass(kind, FunctionType | ModuleType | type):
+            if thing not in self._seen:
+                self._seen.add(thing)
+                self._find_variables(thing)
+            if kind is FunctionType and is_users(thing):  # `ray.remote` sets a function's `__signature__`
+                cells = [cell.cell_contents for cell in thing.__closure__ or () if cell != CellType()]
+                return [id(thing), thing.__defaults__, thing.__kwdefaults__, vars(thing) | {"__signature__": 0}, cells]
+            return [id(thing), vars(thing).get("__wrapped__")]
+        if issubclass(kind, RemoteFunction | ActorClass):  # `Till.count += 1` sets an attribute of the latter
+            return [kind, {name: each for name, each in vars(thing).items() if not name.startswith("_")}]
+        if kind in (staticmethod, classmethod, property, itertools.count):  # these cannot be pickled
+            return [repr(thing), *(getattr(thing, name, None) for name in ("__func__", "fget", "fset"))]
+        if kind is _CACHE:
+            return [thing.__wrapped__, thing.cache_info().currsize]
+        package = str(kind.__module__).partition(".")[0]
+        is_container = issubclass(kind, Collection) and package not in ("ray", "raft_actors")
+        if is_container or package in sys.stdlib_module_names or is_users(kind):
+            with suppress(Exception):
+                return [*(parts := thing.__reduce_ex__(4))[:3], *(list(each or ()) for each in parts[3:5])]
+        return [id(thing)]
+
+    def _find_variables(self, thing: Any) -> None:
+        self._queue.append(("", 0, getattr(thing, "__bases__", None) if isinstance(thing, type) else None))
+        if isinstance(thing, FunctionType) and is_users(thing):
+            names = dict.fromkeys([thing.__name__, *_names_in(thing.__code__, scope := thing.__globals__)])
+            imports = (sys.modules.get(each) for x in names for each in (x, f"{scope.get('__package__')}.{x}"))
+            modules = [sys.modules.get(scope.get("__name__", "")), *filter(None, imports)]
+            for number, module in enumerate(modules):
+                space = scope if not number else vars(module) if is_users(module) else {}
+                for name in names if space else ():
+                    if not isinstance(value := space.get(name), ModuleType):
+                        self._add(module, space, name)
+                    elif value not in modules:
+                        modules.append(value)
+        elif is_users(thing):
+            # Python itself sets attributes such as `__slotnames__`.
+            names = {name: None for name, each in vars(thing).items() if callable(each) or name[0] + name[-1] != "__"}
+            self._queue.append((thing.__name__ if isinstance(thing, type) else "", id(thing), list(names)))
+            for name in names:
+                self._add(thing, vars(thing), name)
+
+    def _add(self, owner: Any, space: Mapping[str, Any], name: str) -> None:
+        if id(owner) not in self._outside and id(value := space.get(name)) not in self._outside:
+            # A method of a local class may close over variables of the scenario.
+            is_local = "<locals>" in getattr(owner, "__qualname__", "") and hasattr(type(value), "__get__")
+            self._queue.append(("" if is_local else f"{getattr(owner, '__name__', '')}.{name}", id(owner), value))
+            if type(value) is _CACHE and getattr(owner, "__dict__", {}).get(name) is value:
+                self.caches[owner, name] = value
+
+
+def swap(own: dict[tuple[Any, str], Any]) -> None:
+    """Exchanges a process's own values with those of the modules and classes, before and after each of its turns."""
+    for (owner, name), value in own.items():
+        own[owner, name] = vars(owner).get(name)
+        setattr(owner, name, value)
+
+
+def _names_in(code: CodeType, scope: dict[str, Any]) -> list[str]:
+    """A search also imports the user's modules that the code imports, as a task might change one in the same turn."""
+    for name, level, parts in cpython.imports_in(code) if this_thread.note_misuse else ():
+        with suppress(Exception):  # the task gets this error if it reaches the import
+            if level or is_users(SimpleNamespace(__name__=name, __file__=find_spec(name.partition(".")[0]))):
+                __import__(name, scope, None, parts, level)
+    return [*code.co_names, *(x for each in code.co_consts if type(each) is CodeType for x in _names_in(each, scope))]
