@@ -1,6 +1,7 @@
 """Writes a campaign's results: a row in build/results/NAME.csv, the findings, and a printed table.
 
-A resumed run replaces its earlier row. Only `make results` copies a run to docs/results.
+A resumed run replaces its earlier row. Only `make results` copies a run to docs/results, which keeps one run of each
+campaign.
 """
 
 from __future__ import annotations
@@ -70,12 +71,7 @@ def write_row(path: Path, row: Mapping[str, str]) -> None:
 def replace_rows(path: Path, rows: Sequence[Mapping[str, object]], *, run_column: str) -> None:
     """Appends the rows of one run, in the place of the rows that the same run wrote before."""
     others = [each for each in _read_rows(path) if each[run_column] != rows[0][run_column]]
-    columns = dict.fromkeys(column for row in (*others, *rows) for column in row)
-    text = io.StringIO()
-    writer = csv.DictWriter(text, list(columns), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows([*others, *rows])
-    _replace(path, text.getvalue())
+    _write_rows(path, [*others, *rows])
 
 
 def publishing_hint(path: Path) -> str:
@@ -84,7 +80,7 @@ def publishing_hint(path: Path) -> str:
 
 
 def publish_campaign(path: Path, published: Path) -> None:
-    """Copies the latest run in NAME.csv to the folder `published`, with the run's segments or caught mutants.
+    """Replaces the run in the folder `published` by the latest in NAME.csv, with its segments or caught mutants.
 
     Raises ValueError if the file is not the NAME.csv of a campaign.
     """
@@ -92,10 +88,12 @@ def publish_campaign(path: Path, published: Path) -> None:
     if not runs or tuple(runs[-1]) != COLUMNS:
         raise ValueError(f"{path} does not list runs: give the file that a campaign names at its end")
     latest = runs[-1]
-    write_row(published / path.name, latest)
+    _write_rows(published / path.name, [latest])
     segments, caught = (path.with_stem(f"{path.stem}-{table}") for table in ("segments", "caught"))
     if rows := [row for row in _read_rows(segments) if row["run"] == latest["started"]]:
-        replace_rows(published / segments.name, rows, run_column="run")
+        _write_rows(published / segments.name, rows)
+    else:
+        (published / segments.name).unlink(missing_ok=True)
     if caught.exists() and latest["units"] == latest["planned"]:  # only a finished run writes this table
         shutil.copyfile(caught, published / caught.name)
 
@@ -138,6 +136,15 @@ def _read_rows(path: Path) -> list[dict[str, str]]:
         return []
     with path.open(newline="") as file:
         return list(csv.DictReader(file))
+
+
+def _write_rows(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
+    columns = dict.fromkeys(column for row in rows for column in row)
+    text = io.StringIO()
+    writer = csv.DictWriter(text, list(columns), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    _replace(path, text.getvalue())
 
 
 def _replace(path: Path, text: str) -> None:

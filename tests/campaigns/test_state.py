@@ -111,7 +111,7 @@ class TestResults:
             ("b", "2", '{"n": 2}'),
         ]
 
-    def test_publishing_adds_only_the_latest_run_with_its_tables(self, tmp_path: Path) -> None:
+    def test_publishing_replaces_the_published_run_and_its_tables(self, tmp_path: Path) -> None:
         def save(folder: Path, started: str, planned: int = 0) -> None:
             write_row(folder / "x.csv", row_of(state(started), noun="seeds", end="", planned=planned, workers=1))
             replace_rows(folder / "x-segments.csv", [{"run": started, "n": n} for n in (0, 1)], run_column="run")
@@ -122,12 +122,13 @@ class TestResults:
         (build / "x-caught.csv").write_text("of new")
         for _ in range(2):
             publish_campaign(build / "x.csv", docs)
-        assert [line.split(",")[0] for line in (docs / "x.csv").read_text().splitlines()] == ["started", "old", "new"]
-        assert (docs / "x-segments.csv").read_text().split() == ["run,n", "old,0", "old,1", "new,0", "new,1"]
+        assert [line.split(",")[0] for line in (docs / "x.csv").read_text().splitlines()] == ["started", "new"]
+        assert (docs / "x-segments.csv").read_text().split() == ["run,n", "new,0", "new,1"]
         assert (docs / "x-caught.csv").read_text() == "of new"
         (build / "x-caught.csv").write_text("of a trial")
-        save(build, "unfinished", planned=1)
+        write_row(build / "x.csv", row_of(state("unfinished"), noun="seeds", end="", planned=1, workers=1))
         publish_campaign(build / "x.csv", docs)
+        assert not (docs / "x-segments.csv").exists()
         assert (docs / "x-caught.csv").read_text() == "of new"
         with pytest.raises(ValueError, match="does not list runs"):
             publish_campaign(build / "x-segments.csv", docs)
