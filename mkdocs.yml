@@ -4,7 +4,6 @@ site_description: Raft as Ray actors, with fault injection and latency analysis
 site_dir: build/site
 use_directory_urls: false # so that it can be read from the disk
 exclude_docs: "*.py\n__pycache__/"
-not_in_nav: internals/adr/
 hooks: [docs/site/hooks.py]
 extra_css: [site/style.css]
 extra:
@@ -119,13 +118,10 @@ nav:
           - internals/design/client.md
           - internals/design/keeper.md
           - internals/design/checker.md
-          - internals/invariants.md
-          - internals/divergence.md
+          - internals/raft-safety.md
+          - internals/decisions.md
           - internals/formats.md
-          - internals/hazards.md
-          - internals/testing.md
-          - internals/test-results.md
-          - Decisions: internals/adr/index.md
+          - internals/test-suites.md
       - Glossary: internals/glossary.md
   - Add-ons:
       - addons/durable-actors.md

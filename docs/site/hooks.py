@@ -49,10 +49,6 @@ def target_of(link: str, source: Path) -> Path:
     return Path(os.path.normpath((source if source.is_dir() else source.parent) / link))
 
 
-def title_of(path: Path) -> str:
-    return path.read_text().partition("\n")[0].removeprefix("# ") if path.suffix == ".md" else path.name
-
-
 def listing_of(path: Path) -> str:
     return f"````{path.suffix[1:]}\n{path.read_text()}\n````\n"
 
@@ -61,7 +57,7 @@ def markdown_of(path: Path) -> str:
     title = f"# {path.relative_to(ROOT)}\n\n"
     if path.is_dir():
         files = sorted(each for each in path.iterdir() if each.is_file())
-        return title + "".join(f"- [{title_of(each)}]({each.name})\n" for each in files)
+        return title + "".join(f"- [{each.name}]({each.name})\n" for each in files)
     if path.suffix == ".ipynb":
         return (GENERATED / f"{path.stem}.md").read_text()  # notebook.py has executed it
     return path.read_text() if path.suffix == ".md" else title + listing_of(path)

@@ -12,7 +12,7 @@ from raft_actors import kv
 from raft_actors.cluster.caller.start_configs import FIELD_OF_OPTION
 from tests.support.repository.sources import FOLDERS, ROOT
 
-ABOUT_THE_PAST = ("docs/internals/adr/", "docs/operations/upgrade.md", "tests/unit/kv/test_upgrading.py")
+ABOUT_THE_PAST = ("docs/operations/upgrade.md", "tests/unit/kv/test_upgrading.py")
 SUBMODULE_NAMES = {*kv.admin.__all__, *kv.errors.__all__, *kv.types.__all__, "UnknownGroup"} - {*kv.__all__}
 OLD_NAME = re.compile(rf"\bkv\.(?:{'|'.join(SUBMODULE_NAMES)})\b")
 OLD_CALL = re.compile(

@@ -1,6 +1,6 @@
-"""What SQLite makes of one flipped bit in the middle of its write-ahead log. (ADR 0002)
+"""What SQLite makes of one flipped bit in the middle of its write-ahead log. (ADR 2)
 
-    python docs/internals/adr/measure_sqlite.py
+    python docs/internals/measure_sqlite.py
 
 Commits 100 rows, one by one, with `synchronous=FULL`; copies database and log as a SIGKILL would leave them; flips one
 bit in the middle of the copied log; opens the copy and counts.

@@ -1,9 +1,8 @@
-"""What brings an actor back sooner after SIGKILL: Ray's own restart, or a watcher that creates it again? (ADR 0004)
+"""What brings an actor back sooner after SIGKILL: Ray's own restart, or a watcher that creates it again? (ADR 4)
 
-Here:   one small actor, killed `--rounds` times each way, alternately, and the medians. Needs nothing of raft-actors.
-Never:  a verdict; that is argued in 0004-who-restarts-a-peer.md.
+Kills one small actor `--rounds` times each way, alternately, and prints the medians. Needs nothing of raft-actors.
 
-    python docs/internals/adr/measure_restarts.py [--rounds 10]
+    python docs/internals/measure_restarts.py [--rounds 10]
 
 "restart": `max_restarts=-1`. "re-create": `max_restarts=0`, and an actor that has a call in flight to the subject
 creates it again under the same name as soon as that call fails. Times are milliseconds from the SIGKILL, on the
