@@ -118,7 +118,7 @@ def summary_command(
     try:
         loaded = analysis.load_run(run)
         table = analysis.summary(
-            loaded.spans if spans else loaded,
+            _spans_of(loaded) if spans else loaded,
             list(dict.fromkeys(by)),
             include_failed="as_slowest" if failed_as_slowest else include_failed,
         )
@@ -326,8 +326,8 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
     """
     try:
         runs = {path: analysis.load_run(path) for path in (one, other)}
-        first, second = runs[one], runs[other]
-        table = analysis.compare(first.spans if spans else first, second.spans if spans else second, by=by or None)
+        first, second = (_spans_of(runs[path]) if spans else runs[path] for path in (one, other))
+        table = analysis.compare(first, second, by=by or None)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     except ValueError as error:
@@ -411,6 +411,11 @@ def _note_stopped_members(output: str, run: analysis.Run) -> None:
 
     for finding in stopped_members(run):
         click.secho(printable(finding.text), fg="red", err=output != "table")
+
+
+def _spans_of(run: analysis.Run) -> pd.DataFrame:
+    """Returns the spans with the columns that need their whole run, such as `phase`."""
+    return analysis.concat({"run": run}, "spans")
 
 
 def _warnings(run: analysis.Run) -> list[str]:

@@ -60,6 +60,8 @@ MEDIAN_TOLERANCE: Final = 0.1
 SLOWEST_COUNT: Final = 10
 SLOW_MS: Final = 1000
 """A report calls a wait of this length slow."""
+STANDING_BY: Final = ("run", "observe", "next")
+"""These spans of an election or a watch last while the program leads, or while nothing changes. That is not slow."""
 BATCHES_AHEAD_MAX: Final = 64
 """How many of the batches ahead of an operation may share the blame for its time in the queue."""
 WAITS: Final = ("sent late", "client queue", "server queue")
@@ -481,21 +483,22 @@ def slowest_operations(run: Run) -> pd.DataFrame:
 
 
 def program_spans(run: Run) -> pd.DataFrame:
-    """Returns the spans, without those that prepare a fault experiment or keep a durable actor's state."""
+    """Returns the spans, without those that prepare a fault experiment, keep a durable actor's state, or stand by."""
+    stands_by = run.spans["op"].isin(STANDING_BY) & ~run.spans["marked"].astype(bool)
     is_of_actors = run.spans["key"].astype("string").str.startswith(DURABLE_KEYS).fillna(False)
-    return run.spans[(run.spans["client"] != SETUP_CLIENT) & ~is_of_actors]
+    return run.spans[(run.spans["client"] != SETUP_CLIENT) & ~is_of_actors & ~stands_by]
 
 
 @cached
 def slowest_spans(run: Run) -> pd.DataFrame:
-    """Like `slowest_operations`, for the outermost spans. Adds the slowest span of each other cause, if it is slow."""
+    """Like `slowest_operations`, for marked and outermost spans. Adds the slowest of each other cause, if slow."""
     spans = program_spans(run).dropna(subset="latency_ms")
     shown = spans[["t_invoke", "client", "op", "key", "tags", "status", "latency_ms"]]
     if spans.empty or not has_parts(run):
         return shown.head(0).assign(cause="", why="")
     shown = shown.join(explain(run, "spans")["cause"]).sort_values("latency_ms", ascending=False)
-    outermost = shown.index[~spans["parent_id"].isin(spans["span_id"])[shown.index]]
-    is_slowest = shown.index.isin(outermost[:SLOWEST_COUNT])
+    is_request = spans["marked"].astype(bool) | ~spans["parent_id"].isin(spans["span_id"])
+    is_slowest = shown.index.isin(shown.index[is_request[shown.index]][:SLOWEST_COUNT])
     is_other = ~shown["cause"].duplicated() & ~shown["cause"].isin(shown["cause"][is_slowest])
     shown = shown[is_slowest | (is_other & (shown["latency_ms"] >= SLOW_MS))]
     return shown.assign(why=shown["cause"].map(MEANINGS))

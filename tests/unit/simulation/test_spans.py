@@ -19,6 +19,7 @@ from raft_actors import analysis, kv, simulate
 from raft_actors.analysis.__main__ import main
 from raft_actors.analysis.answers import was_anything_slow
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.parts import slowest_spans
 from raft_actors.analysis.stats.trace import trace_events
 from raft_actors.errors import ConfigError
 
@@ -118,8 +119,24 @@ def test_a_long_wait_for_a_lock_is_reported_although_a_consumer_has_idled_for_lo
     path = sim.run.path
     assert analysis.close_run(path)
     pd.testing.assert_frame_equal(analysis.load_run(path).spans, sim.run.spans)
-    for command in (["explain"], ["summary", "--spans"], ["compare", "--spans", str(path)]):
+    options = ["--spans", "--by", "op", "--by", "phase"]
+    for command in (["explain"], ["summary", *options], ["compare", *options, str(path)]):
         assert "acquire" in CliRunner().invoke(main, [*command, str(path)], catch_exceptions=False).output
+
+
+def test_a_leader_and_an_idle_watch_are_not_slow_and_a_span_hides_no_marked_span() -> None:
+    def lead(term: object) -> None:
+        sim.sleep(3)
+        with store.span("batch"), store.span("job"):
+            store.queue("q").put(1)
+
+    with simulate() as sim:
+        store = sim.connect()
+        sim.task(lambda: list(kv.connect("jobs").watch("nothing")))
+        store.election("e").run(lead)
+    headline, *facts = was_anything_slow(sim.run)
+    assert (headline.tone, headline.text) == ("good", "No recorded wait took as long as a second."), facts
+    assert set(slowest_spans(sim.run)["op"]) == {"watch", "acquire", "batch", "job", "release"}
 
 
 def test_each_call_that_waits_or_has_steps_gets_one_row_under_its_own_name() -> None:
