@@ -122,9 +122,10 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
     assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *shell}
 
 
-@pytest.mark.parametrize("folder", ["guide", "reference", "addons"])
+@pytest.mark.parametrize("folder", ["guide", "operations", "reference", "addons"])
 def test_the_table_cells_of_the_guides_and_the_reference_are_short(folder: str) -> None:
-    assert not {ids(page): cells for page in (DOCS / folder).rglob("*.md") if (cells := long_cells(page.read_text()))}
+    pages = [page for page in (DOCS / folder).rglob("*.md") if page.name != "upgrade.md"]  # its cells list names
+    assert not {ids(page): cells for page in pages if (cells := long_cells(page.read_text()))}
 
 
 def test_each_complete_program_is_short_and_is_linked() -> None:

@@ -26,7 +26,7 @@ def parse(words: list[str]) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_commands_parse(page: Path) -> None:
-    for line in re.findall(r"^raft-kv ([^<>\n]*)", blocks(page, "sh"), re.MULTILINE):
+    for line in re.findall(r"^ *raft-kv ([^<>\n]*)", blocks(page, "sh"), re.MULTILINE):
         if "load" not in (words := shlex.split(line, comments=True)):  # `load` wants its file to exist
             parse(words)
 

@@ -32,7 +32,7 @@ EXAMPLES = sorted(
     set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SWEEP, CHAT_MODULE, INDEXER, *PROGRAMS}
 )
 """Without the example for Ray Serve, which tests/integration/libraries runs, and the programs of test_programs.py."""
-MANY_STARTS = ("outliving-the-cluster.md", "state-machine.md")
+MANY_STARTS = ("archive.md", "state-machine.md")
 """These pages start seven stores. In CI, test_restoring.py and test_new_code.py test what they show."""
 
 

@@ -19,6 +19,7 @@ ENTITIES_PAGE = ADDONS / "entities.md"
 test_survives_crashes.py, test_tutorial.py, `make test-pickles` and `make test-libraries`."""
 SERVE_PAGE = ADDONS / "serve-tasks.md"
 """Run by `make test-libraries`."""
+ARCHIVE_PAGE = DOCS / "operations" / "archive.md"
 RUN_ELSEWHERE = (
     "analysing-a-run.md",
     "testing.md",
@@ -28,7 +29,7 @@ RUN_ELSEWHERE = (
 )
 """Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,
 tests/integration/cluster/test_fault_experiments.py and tests/unit/simulation/test_guide.py."""
-_GUIDES = sorted([*GUIDE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
+_GUIDES = sorted([*GUIDE, ARCHIVE_PAGE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",
