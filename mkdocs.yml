@@ -79,25 +79,12 @@ nav:
           - operations/members.md
           - operations/security.md
           - operations/monitoring.md
+          - operations/archive.md
+          - operations/recovery.md
           - operations/upgrade.md
           - operations/troubleshooting.md
-      - Archives and recovery:
-          - operations/recovery.md
-          - guide/outliving-the-cluster.md
-          - operations/buckets.md
-          - operations/backup.md
-          - operations/shell.md
-          - operations/restore-drill.md
-          - operations/replace-the-head.md
-          - operations/recover-from-a-lost-majority.md
-          - operations/restore-to-a-point-in-time.md
-          - reference/archive.md
-          - reference/buckets.md
-          - reference/backup-and-recovery.md
-          - reference/lost-head.md
-          - internals/design/archive.md
+          - operations/command-line.md
       - Reference:
-          - reference/command-line.md
           - reference/configuration.md
           - Operations in detail:
               - reference/load-formats.md
@@ -117,6 +104,7 @@ nav:
           - internals/architecture.md
           - internals/design/client.md
           - internals/design/keeper.md
+          - internals/design/archive.md
           - internals/design/checker.md
           - internals/raft-safety.md
           - internals/decisions.md

@@ -47,5 +47,5 @@ def test_a_healthy_start_prints_only_its_progress_and_its_restore_point(tmp_path
     output = output_of(INIT + CREATE_AND_RESTORE, tmp_path)
     starts = [part.partition("STARTED")[0].splitlines() for part in output.split("BEGIN\n")[1:3]]
     others = [line for lines in starts for line in lines if not line.startswith("store 'default' after ")]
-    # A restore names its point, because later writes are gone (docs/operations/restore-drill.md).
+    # A restore names its point, because later writes are gone (docs/operations/recovery.md).
     assert (len(starts), [line.partition(" from ")[0] for line in others]) == (2, ["store=default restoring"]), output
