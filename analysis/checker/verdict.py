@@ -239,9 +239,11 @@ def _count_without_version(ops: pd.DataFrame, deadline: CheckDeadline) -> int:
     has_value = rows_with(ops, "op", "put", "append", "add") | (rows_with(ops, "op", "get") & has_found)
     single = is_answered & has_value & ~ops["key"].array.isna() & ops["version"].array.isna()
     has_null = ops["parts"].astype("string").str.contains("[null", regex=False).to_numpy(dtype=bool, na_value=False)
+    suspects = ops.loc[is_answered & has_null, ["op", "parts"]].itertuples(index=False)
     return int(single.sum()) + sum(
-        any(version is None and value is not None for version, value in json.loads(parts).values())
-        for parts in deadline.watch(ops["parts"][is_answered & has_null])
+        # Only a commit's delete may lack its number. A read of a missing key has the version 0.
+        any(version is None and (value is not None or op != "commit") for version, value in json.loads(parts).values())
+        for op, parts in deadline.watch(suspects)
     )
 
 

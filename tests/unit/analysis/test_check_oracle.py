@@ -382,6 +382,7 @@ def test_an_ok_that_rests_on_sizes_alone_is_unknown_and_names_the_cure(hiding: l
         ([write("put", "a", 1), get("a", 1)], {}),
         ([get("a", 1), get("b", 1)], {}),
         ([get("a", 1)], {"found": None}),
+        ([Asked("get_many", is_answered=True)], {"parts": {"k": [None, None]}}),
         ([failed(1, "k", 1)], {"parts": {"k": [None, UNKNOWN_VALUE]}}),
     ],
 )
