@@ -103,9 +103,12 @@ def compare(
             no value in that column.
     """
     one, other = (with_cache(each) if isinstance(each, Run) else each for each in (one, other))
-    by = _default_grouping(one, other) if by is None else list(dict.fromkeys([by] if isinstance(by, str) else by))
+    are_sweeps = by is None and _are_sweeps(one, other)
+    by = ["op", "fault"] if are_sweeps else "op" if by is None else by
+    by = list(dict.fromkeys([by] if isinstance(by, str) else by))
     ones, others = _samples(one, by, quantiles), _samples(other, by, quantiles)
-    pairs = {key: (ones[key], others[key]) for key in ones if key in others}
+    keys = sorted(ones, key=lambda key: are_sweeps and NO_FAULT in key)  # a sweep's warm-up is no step, and comes last
+    pairs = {key: (ones[key], others[key]) for key in keys if key in others}
     # All tests of the table share the significance level equally.
     test_count = sum(all(each.has_bounds(share) for each in pair) for pair in pairs.values() for share in quantiles)
     test_count += sum(any(each.failed_share for each in pair) for pair in pairs.values())
@@ -125,18 +128,18 @@ def compare(
     return pd.DataFrame(rows, columns=[*by, *COLUMNS, *FAILURE_COLUMNS, "outage", "runs"]).astype({"outage": "string"})
 
 
-def _default_grouping(*sources: Run | pd.DataFrame) -> list[str]:
+def _are_sweeps(*sources: Run | pd.DataFrame) -> bool:
     """Two sweeps are compared step by step, because a quantile of all steps together describes none of them."""
     steps = []
     for ops in (frame_of(source, "ops", "t_invoke") for source in sources):
         if "fault" not in ops:
-            return ["op"]
+            return False
         busy = ops.filter(["run", "fault"]).assign(second=ops["t_invoke"] // 10**9).drop_duplicates()
         seconds = busy.groupby("fault", observed=True).size().drop(NO_FAULT, errors="ignore")
         if len(seconds) < 2 or seconds.min() < SECONDS_MIN:
-            return ["op"]
+            return False
         steps.append({*seconds.index})
-    return ["op", "fault"] if steps[0] == steps[1] else ["op"]
+    return steps[0] == steps[1]
 
 
 def _tolerance(share: float) -> float:

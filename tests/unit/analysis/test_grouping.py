@@ -69,6 +69,12 @@ def test_two_sweeps_are_compared_step_by_step(run: Run) -> None:
     assert CliRunner().invoke(main, ["compare", str(run.path), str(run.path), "--by", "nothing"]).exit_code == 2
 
 
+def test_the_steps_of_two_sweeps_come_before_their_warm_up(run: Run) -> None:
+    ops = run.ops.assign(fault=["none", *run.ops["fault"][1:]]).astype({"fault": "category"})
+    ops["fault"] = ops["fault"].cat.reorder_categories(["none", *run.ops["fault"].unique()])
+    assert analysis.compare(ops, ops, quantiles=[0.5])["fault"].tolist().index("none") == 2 * len(SHARES)
+
+
 def test_short_steps_are_compared_step_by_step_if_they_are_repeated(run: Run) -> None:
     def first_seconds(ops: pd.DataFrame) -> pd.DataFrame:
         return ops.groupby(["run", "fault"], observed=True).head(4)
