@@ -122,6 +122,7 @@ class TestARunRoundTrips:
             late[name] = [rows[0] | {clock: moment} for moment in moments]
         late["ops"] = [row | {"op_id": str(n), "t_return": None} for n, row in enumerate(late["ops"])]
         late["faults"] = [row | {"fault_id": str(n)} for n, row in enumerate(late["faults"])]
+        late["spans"] = [row | {"span_id": str(n)} for n, row in enumerate(late["spans"])]
         write(tmp_path / "run", late)
         for _ in range(2):  # JSON lines, then parquet
             run = load_run(tmp_path / "run")
