@@ -7,11 +7,13 @@ import math
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from itertools import islice
-from statistics import median
+from pathlib import Path
+from statistics import mean, median
 from typing import Final
 from unittest import mock
 
@@ -21,14 +23,18 @@ from raft_actors.simulation.explore import schedule, search, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import Outline, first_run
 from raft_actors.simulation.explore.trial import Trial
+from tests.benchmarks import searches
+from tests.benchmarks.against import BASE, HERE
+from tests.benchmarks.explore_tables import CORRECTED, CRASH_RUNS, cpu_s, median_runs
 from tests.benchmarks.figures import Figure
-from tests.benchmarks.shapes.turns import REPOSITORY
+from tests.benchmarks.searches import BUGS
+from tests.benchmarks.shapes.side import Turn
+from tests.benchmarks.shapes.turns import REPOSITORY, Results
 from tests.support.simulation import examples, planted_bugs, published_bugs
 from tests.support.simulation.crash_bugs import CRASH_BUGS, README_BUGS
-from tests.support.simulation.planted_bugs import Program, Sim
+from tests.support.simulation.planted_bugs import Bug, Program, Sim
 from tests.support.simulation.published_bugs import PUBLISHED
 
-BUGS: Final = PUBLISHED | planted_bugs.BUGS
 NEEDS_STALLS: Final = "child of a finished parent"
 EARLY_RUNS_MAX: Final = 30
 RANDOM_RUNS: Final = 200
@@ -40,57 +46,82 @@ EXAMPLES: Final = "examples"
 CRASHES: Final = "crashes"
 """Likewise, for the bugs that one crash shows."""
 CRASH_SEEDS: Final = 20
-CRASH_RUNS: Final = 40
 EXAMPLE_RUNS: Final = 10
 """Of a search, and of its shrinking. A run of the crawler takes over a second."""
 
 
-def run_explore(names: Sequence[str], seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
-    """`clean_runs` is the number of runs of each corrected program."""
-    published: list[list[float]] = []
-    others_s = others_without_s = 0.0
+def run_explore(
+    names: Sequence[str], seeds: range, clean_runs: int, base: Path | None, results: Results, say: Callable[[str], None]
+) -> Iterator[Figure]:
+    """Also fills `results`, bug by bug. `clean_runs` is the number of runs of each corrected program."""
+    bugs = [name for name in names if name in BUGS]
+    if CRASHES in names:
+        yield from _crash_figures(range(seeds.start, seeds.start + CRASH_SEEDS), clean_runs, results, say)
+    searches.warm_up()
+    with nullcontext() if base is None else searches.in_tree(base) as search_in_base:
+        for name in bugs:
+            bug, found, turns = BUGS[name], list[Counterexample](), defaultdict[str, list[Turn]](list)
+            for seed in seeds:
+                failure, turn = searches.timed(bug.wrong, seed=seed)
+                found += [] if failure is None else [failure]
+                turns[HERE].append(turn)
+                if search_in_base is not None:
+                    turns[BASE].append(search_in_base(name, seed))
+                say(f"{name}, seed {seed}: {'not found' if failure is None else failure.message.splitlines()[0]}")
+            results[name] = {**turns, CORRECTED: [_corrected_turn(name, bug, seeds.start, clean_runs, say)]}
+            yield from _bug_figures(name, results[name], count_repeated(name, found))
+    if set(PUBLISHED) <= set(bugs):
+        early = sum(median_runs(results[name][HERE]) <= EARLY_RUNS_MAX for name in PUBLISHED)
+        yield Figure(name=f"published bugs: found within {EARLY_RUNS_MAX} runs at the median", value=early)
+    if bugs:
+        yield Figure(name="these bugs: CPU time in all, mean", value=(ours_s := cpu_s(results, bugs, HERE)), unit="s")
+        if base is not None:
+            ratio = ours_s / cpu_s(results, bugs, BASE)
+            yield Figure(name="these bugs: the same, over that of the base", value=ratio, at_most=1.2)
+    yield from _schedule_figures(bugs, seeds, results)
     if EXAMPLES in names:
         yield from _example_figures(seeds, say)
-    if CRASHES in names:
-        yield from _crash_figures(range(seeds.start, seeds.start + CRASH_SEEDS), clean_runs, say)
-    names = [name for name in names if name in BUGS]
+
+
+def _corrected_turn(name: str, bug: Bug, seed: int, runs: int, say: Callable[[str], None]) -> Turn:
+    if (alarm := _explore(bug.corrected, seed=seed, runs=runs)) is not None:
+        say(f"{name}, corrected: {alarm}")
+    return {"runs": runs, "alarms": int(alarm is not None)}
+
+
+def _alarm_figure(name: str, turns: Mapping[str, list[Turn]]) -> Figure:
+    [turn] = turns[CORRECTED]
+    return Figure(name=f"{name}: alarms in {turn['runs']} corrected runs", value=turn["alarms"], at_most=0)
+
+
+def _bug_figures(name: str, turns: Mapping[str, list[Turn]], repeated_count: int) -> Iterator[Figure]:
+    left, runs = [turn["faults"] for turn in turns[HERE] if "faults" in turn], median_runs(turns[HERE])
+    yield Figure(name=f"{name}: found", value=len(left), unit="seeds", at_least=len(turns[HERE]))
+    yield Figure(name=f"{name}: runs until found, median", value=runs if runs < math.inf else None)
+    faults_max = BUGS[name].faults_max
+    yield Figure(name=f"{name}: faults left, median", value=median(left) if left else None, at_most=faults_max)
+    yield Figure(name=f"{name}: repeated in a new process", value=repeated_count, at_least=len(left))
+    took_s = mean(turn["cpu_s"] for turn in turns[HERE])
+    yield Figure(name=f"{name}: CPU time to find and shrink, mean", value=took_s, unit="s")
+    yield _alarm_figure(name, turns)
+
+
+def _schedule_figures(names: Sequence[str], seeds: range, results: Results) -> Iterator[Figure]:
+    """What the aimed runs and the runs with stalls gain and cost."""
+    without_s = {}
     for name in names:
-        bug, found, runs, cpu_s, without_s = BUGS[name], list[Counterexample](), list[float](), 0.0, 0.0
-        for seed in seeds:
-            began_s = time.process_time()
-            if (failure := _explore(bug.wrong, seed=seed)) is not None:
-                found.append(failure)
-            cpu_s += (took_s := time.process_time() - began_s) / len(seeds)
-            without_s += _cpu_s_without_stalls(bug.wrong, seed, took_s) / len(seeds)
-            runs.append(math.inf if failure is None else failure.runs)
-            say(f"{name}, seed {seed}: {'not found' if failure is None else failure.message.splitlines()[0]}")
-        left = [len(each.faults) for each in found]
-        yield Figure(name=f"{name}: found", value=len(found), unit="seeds", at_least=len(seeds))
-        yield Figure(name=f"{name}: runs until found, median", value=median(runs) if median(runs) < math.inf else None)
-        if name in PUBLISHED:
-            published.append(runs)
-        else:  # these need no aimed run, so those are only a cost
-            alone = median(_random_runs_until_found(bug.wrong, seed) for seed in seeds)
-            yield Figure(
-                name=f"{name}: the same, over that of random runs alone", value=median(runs) / alone, at_most=2.2
-            )
-        yield Figure(name=f"{name}: faults left, median", value=median(left) if left else None, at_most=bug.faults_max)
-        yield Figure(name=f"{name}: repeated in a new process", value=count_repeated(name, found), at_least=len(found))
-        yield Figure(name=f"{name}: CPU time to find and shrink, mean", value=cpu_s, unit="s")
-        ratio_max = 0.25 if name == NEEDS_STALLS else None
-        yield Figure(name=f"{name}: the same, over that without stalls", value=cpu_s / without_s, at_most=ratio_max)
-        if name != NEEDS_STALLS:
-            others_s, others_without_s = others_s + cpu_s, others_without_s + without_s
-        if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
-            say(f"{name}, corrected: {alarm}")
-        yield Figure(name=f"{name}: alarms in {clean_runs} corrected runs", value=int(alarm is not None), at_most=0)
-    if len(published) == len(PUBLISHED):
-        early = sum(median(runs) <= EARLY_RUNS_MAX for runs in published)
-        yield Figure(name=f"published bugs: found within {EARLY_RUNS_MAX} runs at the median", value=early)
+        program, turns = BUGS[name].wrong, results[name][HERE]
+        if name not in PUBLISHED:  # these need no aimed run, so those are only a cost
+            ratio = median_runs(turns) / median(_random_runs_until_found(program, seed) for seed in seeds)
+            yield Figure(name=f"{name}: runs, over those of random runs alone", value=ratio, at_most=2.2)
+        pairs = zip(seeds, turns, strict=True)
+        without_s[name] = mean(_cpu_s_without_stalls(program, seed, turn["cpu_s"]) for seed, turn in pairs)
+        ratio, ratio_max = cpu_s(results, [name], HERE) / without_s[name], 0.25 if name == NEEDS_STALLS else None
+        yield Figure(name=f"{name}: CPU time, over that without stalls", value=ratio, at_most=ratio_max)
     if set(names) == set(BUGS):
-        yield Figure(name="the other bugs: CPU time in all, mean", value=others_s, unit="s")
-        ratio = others_s / others_without_s
-        yield Figure(name="the other bugs: the same, over that without stalls", value=ratio, at_most=1.2)
+        del without_s[NEEDS_STALLS]
+        ratio = cpu_s(results, without_s, HERE) / sum(without_s.values())
+        yield Figure(name="the other bugs: CPU time, over that without stalls", value=ratio, at_most=1.2)
         yield from _deadlock_figures()
 
 
@@ -109,18 +140,17 @@ def _cpu_s_without_stalls(program: Program, seed: int, with_stalls_s: float) -> 
     return time.process_time() - began_s
 
 
-def _crash_figures(seeds: range, clean_runs: int, say: Callable[[str], None]) -> Iterator[Figure]:
+def _crash_figures(seeds: range, clean_runs: int, results: Results, say: Callable[[str], None]) -> Iterator[Figure]:
     for name, bug in CRASH_BUGS.items():
         with mock.patch.object(shrinking, "RUNS_MAX", 0):  # one kill is all that these runs have
-            searches = [_explore(bug.wrong, seed=seed, runs=CRASH_RUNS) for seed in seeds]
-        runs = [each.runs for each in searches if each is not None]
+            turns = [searches.timed(bug.wrong, seed=seed, runs=CRASH_RUNS)[1] for seed in seeds]
+        runs = [turn["runs"] for turn in turns if "runs" in turn]
         say(f"{name}: found in the runs {runs}")
+        results[name] = {HERE: turns, CORRECTED: [_corrected_turn(name, bug, seeds.start, clean_runs, say)]}
         yield Figure(name=f"{name}: found within {CRASH_RUNS} runs", value=len(runs), unit="seeds", at_least=len(seeds))
         runs_max = 6 if name in README_BUGS else None
         yield Figure(name=f"{name}: runs until found, at most", value=max(runs, default=None), at_most=runs_max)
-        if (alarm := _explore(bug.corrected, seed=seeds.start, runs=clean_runs)) is not None:
-            say(f"{name}, corrected: {alarm}")
-        yield Figure(name=f"{name}: alarms in {clean_runs} corrected runs", value=int(alarm is not None), at_most=0)
+        yield _alarm_figure(name, results[name])
 
 
 def _example_figures(seeds: range, say: Callable[[str], None]) -> Iterator[Figure]:
@@ -132,12 +162,12 @@ def _example_figures(seeds: range, say: Callable[[str], None]) -> Iterator[Figur
     explored_count = 0
     for name in examples.SIMULATED:
         with mock.patch.object(shrinking, "RUNS_MAX", EXAMPLE_RUNS):
-            searches = [_explore(examples.program_of(name), seed=seed, runs=EXAMPLE_RUNS) for seed in seeds]
-        failures = [each for each in searches if each is not None]
+            ends = [_explore(examples.program_of(name), seed=seed, runs=EXAMPLE_RUNS) for seed in seeds]
+        failures = [each for each in ends if each is not None]
         for failure in failures:
             say(f"{name}: {failure.message.splitlines()[2][:100]}, with {failure.faults}")
         explored_count += all(each.faults for each in failures) and count_repeated(name, failures) == len(failures)
-        yield Figure(name=f"{name}: no failure in {EXAMPLE_RUNS} runs", value=searches.count(None), unit="seeds")
+        yield Figure(name=f"{name}: no failure in {EXAMPLE_RUNS} runs", value=ends.count(None), unit="seeds")
     yield Figure(name="programs of docs/examples that run under explore unchanged", value=explored_count, at_least=8)
 
 
@@ -166,11 +196,7 @@ def _deadlock_figures() -> Iterator[Figure]:
 
 
 def _explore(program: Program, **options: int) -> Counterexample | None:
-    try:
-        raft_actors.explore(program.scenario, state_machine=program.state_machine, **options)  # type: ignore[arg-type]
-    except Counterexample as failure:
-        return failure
-    return None
+    return searches.timed(program, **options)[0]
 
 
 def _random_runs_until_found(program: Program, seed: int) -> float:

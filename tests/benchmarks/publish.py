@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks import bad_networks, simulation
+from tests.benchmarks import bad_networks, explore_tables, simulation
 from tests.benchmarks.against import HERE, cpu_rows
 from tests.benchmarks.capacity import tables as capacity
 from tests.benchmarks.durable.actors import DURABLE, EVERY_CALL
@@ -36,6 +36,7 @@ PUBLISHABLE: Final = (
     "large-replace.json",
     "simulation.json",
     "bad-networks.json",
+    "explore.json",
 )
 DOCUMENTS: Final = tuple(REPOSITORY / name for name in ("README.md", "docs/choosing.md", "docs/performance.md"))
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -102,6 +103,9 @@ def filled(text: str, folder: Path) -> str:
     if (networks := Run.read(folder / "bad-networks.json")) is not None:
         table = markdown(simulation.without_targets(bad_networks.target_rows(networks.results)))
         parts["bad_networks"] = f"{table}\n\n{networks.conditions}"
+    if (explored := Run.read(folder / "explore.json")) is not None:
+        parts["explore_crashes"] = markdown(explore_tables.crash_rows(explored.results))
+        parts["explore"] = f"{markdown(explore_tables.bug_rows(explored.results))}\n\n{explored.conditions}"
     if durable is not None and counters is not None and hosts is not None:
         parts["durable_summary"] = markdown(_durable_summary(durable.results, counters.results, hosts.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)

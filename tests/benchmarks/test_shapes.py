@@ -160,6 +160,8 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
     )
     loss = {BASE: [{"p99": 400.0, "failed": 0}], HERE: [{"p99": 50.0, "failed": 0}]}
     Run({"loss-5": loss}, "On a Sunday.").write(tmp_path / "bad-networks.json")
+    searches = {HERE: [{"cpu_s": 1.0, "runs": 3, "faults": 1}], "corrected": [{"runs": 140.0, "alarms": 0}]}
+    Run({"bank": searches, "a crash": searches}, "On a Sunday.").write(tmp_path / "explore.json")
     part = publish.filled("<!-- measured: durable_rivals -->\n<!-- end -->", tmp_path)
     assert "| durable actor, default | 1,200 (1.0×) |" in part
     assert "| DBOS on PostgreSQL | 3,000 (2.5×) |" in part
