@@ -17,7 +17,7 @@ validation:
 theme:
   name: material
   font: false
-  features: [navigation.tabs, navigation.footer, toc.integrate, content.code.copy]
+  features: [navigation.footer, toc.integrate, content.code.copy]
 
 markdown_extensions:
   - admonition
@@ -48,79 +48,73 @@ plugins:
 
 nav:
   - Home: index.md
-  - Raft and the store:
-      - Contents: store/index.md
-      - choosing.md
-      - quickstart.md
-      - concepts.md
-      - tour.md
+  - quickstart.md
+  - concepts.md
+  - choosing.md
+  - performance.md
+  - Experiments:
       - raft-by-experiment.md
-      - performance.md
-      - Faults and latencies:
-          - guide/simulation.md
-          - guide/finding-bugs.md
-          - reference/ray-in-a-simulation.md
-          - guide/fault-experiments.md
-          - guide/fault-injection.md
-          - guide/analysing-a-run.md
-          - reference/runs.md
-      - Guide:
-          - guide/keys.md
-          - guide/transactions.md
-          - guide/queues.md
-          - guide/watches.md
-          - guide/locks-and-limits.md
-          - guide/calls.md
-          - guide/testing.md
-          - guide/state-machine.md
-      - Operations:
-          - operations/deploy.md
-          - operations/kubernetes.md
-          - operations/members.md
-          - operations/security.md
-          - operations/monitoring.md
-          - operations/archive.md
-          - operations/recovery.md
-          - operations/upgrade.md
-          - operations/troubleshooting.md
-          - operations/command-line.md
-      - Reference:
-          - reference/configuration.md
-          - Operations in detail:
-              - reference/load-formats.md
-      - Python API:
-          - reference/api/store.md
-          - reference/api/client.md
-          - reference/api/recipes.md
-          - reference/api/types.md
-          - reference/api/admin.md
-          - reference/api/testing.md
-          - reference/api/groups.md
-          - reference/api/simulation.md
-          - reference/api/faults.md
-          - reference/api/analysis.md
-          - reference/api/exceptions.md
-      - Internals:
-          - internals/architecture.md
-          - internals/design/client.md
-          - internals/design/keeper.md
-          - internals/design/archive.md
-          - internals/design/checker.md
-          - internals/raft-safety.md
-          - internals/decisions.md
-          - internals/formats.md
-          - internals/test-suites.md
-      - Glossary: internals/glossary.md
+      - guide/fault-experiments.md
+      - guide/fault-injection.md
+      - guide/simulation.md
+      - guide/finding-bugs.md
+      - reference/ray-in-a-simulation.md
+      - guide/analysing-a-run.md
+      - reference/runs.md
+  - The store:
+      - guide/keys.md
+      - guide/transactions.md
+      - guide/queues.md
+      - guide/watches.md
+      - guide/locks-and-limits.md
+      - guide/calls.md
+      - guide/testing.md
+      - guide/state-machine.md
+  - Operations:
+      - operations/deploy.md
+      - operations/kubernetes.md
+      - operations/members.md
+      - operations/archive.md
+      - operations/recovery.md
+      - operations/monitoring.md
+      - operations/security.md
+      - operations/troubleshooting.md
+      - operations/upgrade.md
+      - operations/command-line.md
   - Add-ons:
       - addons/durable-actors.md
       - addons/entities.md
       - addons/durable-rules.md
       - addons/serve-tasks.md
       - addons/optuna.md
-      - Python API:
-          - reference/api/durable-actors.md
-          - reference/api/serve.md
-          - reference/api/optuna.md
-      - Internals:
-          - internals/design/durable-actors.md
-          - internals/design/entities.md
+  - Reference:
+      - reference/configuration.md
+      - reference/load-formats.md
+      - reference/api/store.md
+      - reference/api/client.md
+      - reference/api/recipes.md
+      - reference/api/types.md
+      - reference/api/admin.md
+      - reference/api/testing.md
+      - reference/api/groups.md
+      - reference/api/simulation.md
+      - reference/api/faults.md
+      - reference/api/analysis.md
+      - reference/api/durable-actors.md
+      - reference/api/serve.md
+      - reference/api/optuna.md
+      - reference/api/exceptions.md
+  - Internals:
+      - tour.md
+      - internals/architecture.md
+      - internals/glossary.md
+      - internals/raft-safety.md
+      - internals/design/client.md
+      - internals/design/keeper.md
+      - internals/design/archive.md
+      - internals/design/checker.md
+      - internals/design/durable-actors.md
+      - internals/design/entities.md
+      - internals/decisions.md
+      - internals/formats.md
+      - internals/test-suites.md

@@ -8,16 +8,13 @@ from __future__ import annotations
 import re
 import runpy
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 
 from tests.benchmarks import publish
 from tests.support.repository.blocks import CHAT_MODULE, DOCS, DURABLE_PAGE, ENTITIES_PAGE, GUIDE, PROGRAMS, TOUR
 from tests.support.repository.documents import (
     DOCUMENTS,
-    LINK,
     ROOT,
     missing_commands,
     missing_links,
@@ -52,26 +49,6 @@ def long_cells(text: str) -> list[str]:
     return [cell for cell in cells if len(cell.split()) > CELL_WORDS_MAX]
 
 
-def section_of_the_site(*titles: str) -> Any:
-    section = yaml.load((ROOT / "mkdocs.yml").read_text(), yaml.BaseLoader)["nav"]
-    for title in titles:
-        [section] = [entry[title] for entry in section if isinstance(entry, dict) and title in entry]
-    return section
-
-
-def pages_of(section: Any) -> list[Path]:
-    """The pages of a section of the site, in order. The site makes a missing index.md from its folder."""
-    if isinstance(section, str):
-        page = DOCS / section
-        return [page if page.exists() else page.parent]
-    entries = section.values() if isinstance(section, dict) else section
-    return [page for entry in entries for page in pages_of(entry)]
-
-
-def linked_pages(page: Path, text: str) -> set[Path]:
-    return {(page.parent / link.partition("#")[0]).resolve() for link in LINK.findall(text)}
-
-
 @pytest.mark.parametrize("document", DOCUMENTS, ids=ids)
 class TestEveryDocument:
     def test_relative_links_resolve(self, document: Path) -> None:
@@ -95,12 +72,6 @@ class TestEveryDocument:
         blocks = re.findall(r"^ *```(\w*)\n(.*?)^ *```", document.read_text(), re.MULTILINE | re.DOTALL)
         lines = [line for kind, code in blocks if kind not in ("text", "json") for line in code.splitlines()]
         assert not [line for line in lines if len(line) > CODE_CHARACTERS_MAX]
-
-
-def test_the_index_of_the_stores_book_lists_all_its_pages() -> None:
-    """`make docs` fails if a page is missing from the navigation."""
-    index, *pages = pages_of(section_of_the_site("Raft and the store"))
-    assert not set(pages) - linked_pages(index, index.read_text())
 
 
 def test_no_text_advises_installing_our_name_from_an_index() -> None:

@@ -16,7 +16,7 @@ from tests.support.cluster.programs import joining_environment
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
 from tests.support.repository.blocks import (
     CHAT_MODULE,
-    CHOOSING,
+    FIRST_PAGE,
     INDEXER,
     PAGES_ON_RAY,
     PROGRAMS,
@@ -65,9 +65,9 @@ def test_example_prints_what_its_text_says(example: Path, environment: dict[str,
 
 @pytest.mark.parametrize("runs", [1, pytest.param(2, marks=pytest.mark.slow_cluster)])
 def test_the_first_program_prints_what_its_page_says(runs: int, tmp_path: Path, environment: dict[str, str]) -> None:
-    code, output = blocks(CHOOSING, "python"), blocks(CHOOSING, "text")
+    code, output = blocks(FIRST_PAGE, "python"), blocks(FIRST_PAGE, "text")
     assert "SIGKILL" in code, "the page shows no example that kills the leader"
-    assert "A second run prints 3 and 4" in CHOOSING.read_text()
+    assert "A second run prints 3 and 4" in FIRST_PAGE.read_text()
     program = tmp_path / "first.py"
     second_output = output.replace("1\n2\n", "3\n4\n")
     for run, expected in enumerate([output, second_output][:runs], start=1):

@@ -137,7 +137,7 @@ def play(row: Row, home: Home) -> None:
     for own in ("kv.py", "analysis/__init__.py"):  # a user's own modules of these names must be left alone
         (home.path / "project" / own).write_text('raise SystemExit("a module of the user was loaded")\n')
     measure = ["measure"] if row.source == "make" else []
-    page = checkout / "docs" / "choosing.md"
+    page = checkout / "docs" / "index.md"
     home.run(scripts / "python", "first_day.py", page, *measure, folder="project", is_shown=True)
 
 

@@ -9,7 +9,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 README = DOCS.parent / "README.md"
 TOUR = DOCS / "tour.md"
 """The programs of these two pages are simulations."""
-CHOOSING = DOCS / "choosing.md"
+FIRST_PAGE = DOCS / "index.md"
 """Its blocks form one program, which runs on Ray."""
 ADDONS = DOCS / "addons"
 GUIDE = sorted(DOCS.glob("guide/*.md"), key=lambda page: page.name)
