@@ -55,6 +55,7 @@ from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
+from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import byte_size, counted, duration, kinds_of, percent, simulated
 from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
@@ -536,7 +537,7 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: list[str], styles: Mapping[Any, dic
     others = [name for name in key_columns(ops) if name not in (SEED, *by)] if seeds else []
     groups = ops.groupby([*by, *others], observed=True, dropna=False)
     for own_style, name, (_, group) in zip(_styles(), group_names(groups), ops.groupby(groups.ngroup()), strict=False):
-        label = literal(fill(name + _failed_note(group), LEGEND_CHARACTERS, max_lines=3, placeholder="…"))
+        label = literal(fill(printable(name) + _failed_note(group), LEGEND_CHARACTERS, max_lines=3, placeholder="…"))
         style = styles.get(name, own_style) | {"label": label}
         if seeds:
             _draw_tails_of_seeds(axes, group, style)

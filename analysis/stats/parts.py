@@ -118,9 +118,8 @@ def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
     if isinstance(run, pd.DataFrame):
         if not {"latency_ms", "cause", *COLUMNS.values()} <= {*run}:
             raise WrongArgumentType(
-                "the frame lacks the parts of its latencies: pass the whole run, as in explain(run) or "
-                'explain(run, "spans"), or a frame from `analysis.concat` of '
-                "runs that were recorded after release 2.3"
+                'pass the whole run, as in explain(run) or explain(run, "spans"), or a frame from `analysis.concat` of '
+                "runs that were recorded after release 2.3: this frame lacks the parts of its latencies"
             )
         return run[["latency_ms", "cause", *columns_in(run).values()]]
     if frame != "ops":
