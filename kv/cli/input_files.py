@@ -103,11 +103,12 @@ class InputFile:
     """The keys and values of one file. Each iteration reads the file again. Only a JSON array is held in memory."""
 
     def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
-        """`source` must be seekable. Raises `FormatUnknown`, and `BadLine` if the header is wrong."""
+        """`source` must be seekable. Raises `FormatUnknown`, and `BadLine` for a wrong header or no text."""
         self._lines = _Lines(source, file_name)
         self._layout = layout
         with self._lines.naming_errors():
-            start = self._lines.start()
+            if not (start := self._lines.start()):  # an export of no keys still has a header or brackets
+                raise ValueError("the input is empty, as after a failed export: export the data again")
             if start.startswith(f'{{"{MARK}"'):
                 self._read: Callable[[_Lines, FileLayout], tuple[str, Pairs]] = _read_dump
             elif layout.input_format == "csv":

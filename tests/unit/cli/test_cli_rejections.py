@@ -244,7 +244,12 @@ class TestOptions:
                 ["get", "k", "--consistency", "eventual"],
             ),
             *(["snapshot", "save"], ["snapshot", "restore", "f", "--members", "0"], ["recover", "--force-new-cluster"]),
-            *(["scan", "--limit", "0"], ["restart-member", "one"], ["load", "-"], ["bench", "--seconds", "0"]),
+            *(
+                ["scan", "--limit", "0"],
+                ["restart-member", "one"],
+                ["load", "-", "--no-header"],
+                ["bench", "--seconds", "0"],
+            ),
         ],
         ids=" ".join,
     )

@@ -32,7 +32,8 @@ class TestFormats:
             ("csv", "key,value\na,1\n", [("a", "1")]),
             ("csv", "\nkey,value\na,1\n", [("a", "1")]),
             ("csv", '\ufeffKey,Value\r\n"a,b","two\r\nlines"\r\n\r\nc,\r\n', [("a,b", "two\r\nlines"), ("c", "")]),
-            ("csv", "", []),
+            ("csv", "key,value\n", []),
+            ("json", "[]", []),
             ("csv", "key,value\na\u00a0,\u00a01\n", [("a\u00a0", "\u00a01")]),
             ("jsonl", '{"key": "a", "value": [1, null]}\n\n{"value": "x", "key": "b"}', [("a", [1, None]), ("b", "x")]),
             ("csv", "\r\r\nkey,value\r\r\na,1\r\r\n", [("a", "1")]),
@@ -98,6 +99,12 @@ class TestFormats:
     def test_a_bad_element_of_an_array_is_named(self) -> None:
         with pytest.raises(BadLine, match=r"^in, element 2: expected .* found {'key': 'b'}"):
             pairs('[{"key": "a", "value": 1}, {"key": "b"}]', "json")
+
+    @pytest.mark.parametrize("input_format", ["csv", "json", "jsonl", None])
+    @pytest.mark.parametrize("text", ["", "\ufeff\r\n"])
+    def test_an_empty_file_is_taken_for_a_failed_export(self, input_format: str | None, text: str) -> None:
+        with pytest.raises(BadLine, match=r"^in: the input is empty"):
+            read(text, input_format)
 
     def test_an_unknown_format_is_not_guessed(self) -> None:
         with pytest.raises(FormatUnknown, match="Give --input-format"):
