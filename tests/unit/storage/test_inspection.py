@@ -6,6 +6,7 @@ The files are real.
 from __future__ import annotations
 
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -221,3 +222,20 @@ def test_nodes_that_share_a_disk_delete_a_store_without_a_failure(tmp_path):
                 FileStorage.open(path, group=GROUP, member_id=member, **options).close()
             assert list(nodes.map(delete_here, [str(tmp_path)] * 3, [GROUP] * 3)) == [[]] * 3
             assert list(tmp_path.iterdir()) == []
+
+
+def test_a_node_looks_for_directories_only_while_no_other_deletes_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test above meets the race only by luck."""
+    Path(member_path(str(tmp_path), GROUP, MEMBER)).parent.mkdir()
+    both = threading.Barrier(2, timeout=0.2)
+
+    def no_directories(*_: object) -> list[MemberId]:
+        with pytest.raises(threading.BrokenBarrierError):
+            both.wait()
+        return []
+
+    monkeypatch.setattr(shutdown, "member_directories", no_directories)
+    with ThreadPoolExecutor(2) as nodes:
+        assert list(nodes.map(shutdown._delete_here._function, [str(tmp_path)] * 2, [GROUP] * 2)) == [[], []]
