@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import secrets
-import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
@@ -39,6 +38,7 @@ from raft_actors.kv.cli.bench_load import (
     recorded,
 )
 from raft_actors.kv.cli.options import Common, command_options, say
+from raft_actors.network.names import shell_words
 
 RATE_MAX: Final = 100_000
 VALUE_BYTES_MAX: Final = 1_000_000
@@ -359,14 +359,14 @@ def _command_line(context: click.Context, members: Sequence[int], seed: int, see
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
     given |= context.obj  # the options of all commands, such as --timeout, if they were given
-    words = ["raft-kv bench"]
+    words: list[object] = ["raft-kv", "bench"]
     for option in context.command.params:
         if option.name in EXPERIMENT_OPTIONS and option.name in given:
-            words += [f"{option.opts[0]} {shlex.quote(text)}" for text in _as_given(given[option.name])]
+            words += [word for text in _as_given(given[option.name]) for word in (option.opts[0], text)]
     words += ["--simulate"] if "simulate" in given else []
-    words += [f"--seed {seed}"] if given.keys() & {"simulate", "chaos", "seed", "seeds"} else []
-    words += [f"--seeds {seeds}"] if seeds > 1 else []
-    return " ".join(words)
+    words += ["--seed", seed] if given.keys() & {"simulate", "chaos", "seed", "seeds"} else []
+    words += ["--seeds", seeds] if seeds > 1 else []
+    return shell_words(*words)
 
 
 def _as_given(value: object) -> list[str]:
@@ -432,7 +432,7 @@ def _delete_keys(common: Common, store: kv.Client, prefix: str) -> None:
     except kv.OperationError as failure:
         raise click.ClickException(
             f"The benchmark could not delete its keys ({failure.code}). When the store answers again, run: "
-            f"raft-kv --address {common.address} --name {common.name} delete-prefix {prefix}"
+            f"{common.command_line('delete-prefix', prefix)}"
         ) from failure
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import json
+import re
 import shlex
 import subprocess
 from collections.abc import Iterator
@@ -21,6 +23,7 @@ from raft_actors.kv.cli.options import Common
 from raft_actors.kv.testing import memory_store
 from tests.support.archive.rig import Path as ArchivePath
 from tests.support.kv.dumps import run
+from tests.support.repository.sources import FOLDERS, ROOT
 
 pytestmark = pytest.mark.quick
 
@@ -87,3 +90,23 @@ def test_the_advice_of_an_archive_names_that_archive(tmp_path: Path) -> None:
         complete(survey(bucket)).choose("absent")
     listed = run(pasted(str(rejection.value).split("`")[1]))
     assert rejection.value.details["points"][0] in listed.stdout
+
+
+def test_no_message_spells_out_a_command_that_acts_on_a_store() -> None:
+    """Only `shell_command` may. A help text has no store, and neither have the commands in `of_no_store`."""
+    of_no_store = re.compile(r"`raft-kv list`|`raft-kv snapshot save` wrote")
+    found = []
+    for file in (file for folder in FOLDERS for file in (ROOT / folder).rglob("*.py")):
+        if "raft-kv " not in (text := file.read_text()):
+            continue
+        nodes = list(ast.walk(ast.parse(text)))
+        prose = [node for node in nodes if isinstance(node, ast.keyword) and node.arg == "help"]
+        exempt = {part for node in prose for part in ast.walk(node)}
+        exempt |= {node.value for node in nodes if isinstance(node, ast.Expr)}  # docstrings
+        found += [
+            f"{file.name}:{node.lineno}"
+            for node in nodes
+            if isinstance(node, ast.Constant) and node not in exempt
+            if re.search(r"`raft-kv |raft-kv --", of_no_store.sub("", str(node.value)))
+        ]
+    assert found == []
