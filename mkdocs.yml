@@ -89,7 +89,6 @@ nav:
       - addons/optuna.md
   - Reference:
       - reference/configuration.md
-      - reference/load-formats.md
       - reference/api/store.md
       - reference/api/client.md
       - reference/api/recipes.md
