@@ -32,6 +32,7 @@ from raft_actors.analysis.plots.page import DPI, PAGE, picture
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
+from raft_actors.recording.schema import FRAMES
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.analysis.runs import MS, S, event, fault, labels_of, legend_of, op, points_of, run_of
 
@@ -515,7 +516,7 @@ class TestPictures:
         text = repr(killed)
         assert "made: 3 members, 10.0 s" in text
         assert "802 rows" in text
-        assert text.count("\n") < 10
+        assert text.count("\n") == len(FRAMES) + 1
 
 
 class TestTheHtmlReport:
