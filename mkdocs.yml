@@ -90,23 +90,15 @@ nav:
   - Reference:
       - reference/configuration.md
       - reference/api/store.md
-      - reference/api/client.md
-      - reference/api/recipes.md
       - reference/api/types.md
       - reference/api/admin.md
-      - reference/api/testing.md
       - reference/api/groups.md
-      - reference/api/simulation.md
-      - reference/api/faults.md
-      - reference/api/analysis.md
-      - reference/api/durable-actors.md
-      - reference/api/serve.md
-      - reference/api/optuna.md
+      - reference/api/experiments.md
+      - reference/api/addons.md
       - reference/api/exceptions.md
   - Internals:
       - tour.md
       - internals/architecture.md
-      - internals/glossary.md
       - internals/raft-safety.md
       - internals/design/client.md
       - internals/design/keeper.md

@@ -22,7 +22,7 @@ from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
 
-PAGE_OF_PACKAGE = {
+PART_OF_PACKAGE = {
     kv: "store",
     kv.admin: "admin",
     kv.errors: "exceptions",
@@ -33,9 +33,12 @@ PAGE_OF_PACKAGE = {
     testing: "testing",
     optuna: "optuna",
 }
+"""A *part* is what one `<!-- generated: NAME -->` stands for."""
+WHOLE_PAGES = ("configuration", "exceptions", "groups")
+"""The other parts are sections of a page, so their entries are one level deeper."""
 SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actors.RaftConfig, raft_actors.SessionLimits)
 FIRST = (kv.durable, kv.entities, kv.send, kv.start, kv.connect)
-"""The names that open their pages, in this order."""
+"""The names that open their parts, in this order."""
 OVERLOADED = (kv.durable, kv.admin.restore_snapshot, kv.admin.recover, kv.admin.recover_from_archive)
 WRAPPERS = ("TimedRequest[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
@@ -44,7 +47,7 @@ def public_names() -> dict[str, object]:
     """What `kv` shares with another package has one entry, under `kv`."""
     return {
         f"{package.__name__}.{name}": getattr(package, name)
-        for package in PAGE_OF_PACKAGE
+        for package in PART_OF_PACKAGE
         for name in package.__all__
         if package is kv or name not in kv.__all__ or getattr(package, name) is not getattr(kv, name)
     }
@@ -54,7 +57,7 @@ def is_error(value: object) -> bool:
     return isinstance(value, type) and issubclass(value, Exception)
 
 
-def page_of(path: str, value: object) -> str:
+def part_of(path: str, value: object) -> str:
     if is_error(value):
         return "exceptions"
     if any(value is each for each in SETTINGS):
@@ -67,33 +70,39 @@ def page_of(path: str, value: object) -> str:
         return "recipes"
     if ".kv.durable_actors." in getattr(value, "__module__", "") and ".survival." not in value.__module__:
         return "durable-actors"
-    return PAGE_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
+    return PART_OF_PACKAGE[sys.modules[path.rpartition(".")[0]]]
+
+
+def directive(part: str, path: str, options: str = "") -> str:
+    level = 2 if part in WHOLE_PAGES else 3
+    return f"::: {path}\n    options: {{heading_level: {level}, {options}}}\n\n"
 
 
 def entries() -> dict[str, str]:
-    """The mkdocstrings directives of each page: `FIRST`, functions, then classes, each before its coroutine twin."""
+    """The mkdocstrings directives of each part: `FIRST`, functions, then classes, each before its coroutine twin."""
 
     def order(item: tuple[str, object]) -> tuple[int, bool, str, bool]:
         name = item[0].rpartition(".")[2]
         rank = next((at for at, each in enumerate(FIRST) if each is item[1]), len(FIRST))
         return rank, not inspect.isfunction(item[1]), name.removeprefix("Async"), name.startswith("Async")
 
-    pages: dict[str, str] = defaultdict(str)
-    for package, page in PAGE_OF_PACKAGE.items():
-        pages[page] += f"::: {package.__name__}\n    options: {{members: false}}\n\n"
+    parts: dict[str, str] = defaultdict(str)
+    for package, part in PART_OF_PACKAGE.items():
+        parts[part] += directive(part, package.__name__, "members: false")
     for path, value in sorted(public_names().items(), key=order):
         if not inspect.ismodule(value):
-            options = "    options: {inherited_members: false}\n" if is_error(value) else ""
+            options = "inherited_members: false" if is_error(value) else ""
             if any(value is each for each in SETTINGS):
-                options = "    options: {members: false}\n"  # their docstrings list every setting
+                options = "members: false"  # their docstrings list every setting
             if any(value is each for each in OVERLOADED):
-                options = "    options: {show_overloads: false}\n"  # they would repeat the arguments before the text
-            pages[page_of(path, value)] += f"::: {path}\n{options}\n"
+                options = "show_overloads: false"  # they would repeat the arguments before the text
+            part = part_of(path, value)
+            parts[part] += directive(part, path, options)
     # A persister's names follow the others, with its errors, which it raises and no caller has to handle.
-    pages["groups"] += f"::: {storage.__name__}\n    options: {{members: false}}\n\n"
+    parts["groups"] += directive("groups", storage.__name__, "members: false")
     for name in storage.__all__:
-        pages["groups"] += f"::: {storage.__name__}.{name}\n    options: {{inherited_members: false}}\n\n"
-    return pages
+        parts["groups"] += directive("groups", f"{storage.__name__}.{name}", "inherited_members: false")
+    return parts
 
 
 def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
