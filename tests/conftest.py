@@ -32,8 +32,8 @@ os.environ[CHECK_VARIABLE] = "1"  # the tests' Ray nodes inherit it
 # Every Ray of the tests gets the setting with which stores start sooner. test_priorities.py covers Ray's default.
 os.environ.setdefault("RAY_worker_niceness", "0")
 
-# A shell script's background job ignores SIGINT. So would Ray's workers, and `ray.cancel` would then do nothing
-# (findings/ray-cancel-does-nothing-in-a-background-job.sh).
+# A shell script's background job ignores SIGINT. So would Ray's workers, and `ray.cancel` would then do nothing,
+# because Ray 2.61 cancels a task by imitating that signal.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -45,7 +45,7 @@ _STORES: Final[dict[str, Callable[..., S3Store | GCSStore | AzureStore]]] = {
     "az": AzureStore,
 }
 _ENDPOINT_KEYS: Final = {"s3": "aws_endpoint_url_s3", "gs": "base_url", "az": "endpoint"}
-"""For S3, the environment variable AWS_ENDPOINT_URL_S3 would override the plain key `endpoint`."""
+"""In obstore 0.12, the environment variable AWS_ENDPOINT_URL_S3 would override S3's plain key `endpoint`."""
 
 _NO_OBJECT: Final = ("NoSuchKey", "BlobNotFound")
 _NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")
@@ -140,7 +140,7 @@ class Cloud:
         result = self._repeated(partial(self._store.put, name, data, mode="create", use_multipart=False))
         if not isinstance(result, _Failure):
             return True
-        # Obstore also reports S3's 409 as "exists", but it means that a concurrent write is in progress and may fail.
+        # Obstore 0.12 reports S3's 409 as "exists" too, but it means that a concurrent write is running and may fail.
         if result.kind is AlreadyExistsError and (result.status != 409 or result.code == "BlobAlreadyExists"):
             return False
         raise self._named(result, "write")

@@ -40,8 +40,8 @@ worker may stay alive this much longer."""
 ANCHOR_PAUSE_S: Final = 0.2
 """Minimum seconds between two anchors. A server that is restarting, or has too many anchors, ends an anchor at once."""
 ALARM_MARGIN_S: Final = 0.1
-"""The thread leaves `ray.wait` this many seconds before an alarm signal is due, because Ray may lose an exception that
-the signal's handler raises (findings/ray-wait-loses-an-alarm.sh)."""
+"""The thread leaves `ray.wait` this many seconds before an alarm signal is due, because Ray 2.61 may lose an exception
+that the signal's handler raises."""
 
 
 def can_release() -> bool:
@@ -99,7 +99,7 @@ def _wait(refs: list[Any], until_s: float) -> list[Any]:
     """Returns a list with the first reference that is ready, or an empty one at `until_s`."""
     try:
         return list(ray.wait(refs, timeout=max(0.0, until_s - time.monotonic()))[0])
-    except SystemError as wrapper:  # findings/ray-wait-loses-an-alarm.sh
+    except SystemError as wrapper:  # Ray 2.61 wraps what a signal handler has raised during the wait
         raise wrapper.__cause__ or wrapper from None
 
 

@@ -92,7 +92,7 @@ def _leave_ray() -> None:
 
 
 def has_left_ray() -> bool:
-    """Whether this is an exiting worker. Ray still reports a connection, but a call may end the process at once.
+    """Whether this is an exiting worker. Ray 2.61 still reports a connection, but a call may end the process.
 
     Ray does not announce every exit, so the end of the main thread counts too.
     """

@@ -3,7 +3,8 @@
 The *consumer* is the thread that takes tasks from the store's queue and runs them (consumer.py).
 
 Serve's adapter interface is not enough here. Serve starts an adapter before `reconfigure` has run, and never checks
-the adapter's health. It stops the adapter with a call that blocks the event loop on which the async handlers run.
+the adapter's health. It stops the adapter with a call that blocks the event loop on which the async handlers run. In
+Ray 2.61, `@task_consumer` also hides the class's `async def __del__` behind a plain one, which never awaits it.
 
 However, Serve calls `check_health` once the replica is configured, and then every few seconds. It also awaits `__del__`
 if that is a coroutine function. Serve looks both methods up on the instance, so they can be replaced there.

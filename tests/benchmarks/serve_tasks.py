@@ -69,7 +69,7 @@ class Side:
         rates["done from a backlog"] = self._rate(count, lambda: (self._replica.set_open.remote(True), self._wait(ids)))
         for number, task_id in enumerate(ids):
             result = self._result(task_id)
-            # Celery's first SUCCESS may lack the result (findings/ray-serve-task-succeeds-without-its-result.sh).
+            # Serve 2.61 asks Celery for the result before the status, so the first SUCCESS may lack the result.
             if result is None and self._is_celery:
                 result = self._result(task_id)
             assert result == number, f"task {number} of {type(self._tasks).__name__} has the result {result!r}"

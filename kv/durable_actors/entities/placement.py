@@ -77,8 +77,8 @@ def waits_for_process(actor: Any) -> bool:
 def placed_options(store: str, name: str, options: Mapping[str, Any], count: int) -> list[dict[str, Any]]:
     """Returns the user's options for each host of the collection `name`, completed by its placement."""
     nodes = preferred_nodes(store, options)
-    # Ray places an actor without resources at random (findings/ray-soft-affinity-needs-a-resource.sh). So each host
-    # asks for a little of an *implicit* resource: every node has it, and unlike memory, no other program can use it up.
+    # Ray 2.61 ignores the soft affinity of an actor without resources. So each host asks for a little of an *implicit*
+    # resource: every node has it, and unlike memory, no other program can use it up.
     resource = ray_internals.implicit_resource("raft_actors_hosts")
     if resource is not None:
         options = {**options, "resources": {resource: PIN_AMOUNT, **options.get("resources", {})}}

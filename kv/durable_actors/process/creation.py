@@ -36,8 +36,8 @@ def adapt_factory(factory_class: Any) -> None:
     """Makes the factory create its actors through `_create`, and keeps the user's special methods away from the
     factory.
 
-    The factory is the object that `ray.remote(UserClass)` returns. Ray makes its class, `factory_class`, a subclass of
-    the user's class. So the factory has the user's methods, but none of the attributes that those methods need. Ray
+    The factory is the object that `ray.remote(UserClass)` returns. Ray 2.61 makes its class, `factory_class`, a
+    subclass of the user's class. So the factory has the user's methods, but none of the attributes that they need. Ray
     pickles the factory for each task that refers to it, which must not run the user's `__getstate__` or `__setstate__`.
     Nor must `bool(factory)` and `repr(factory)` run the user's methods."""
     actor_internals.wrap_creation(factory_class, _create)

@@ -165,7 +165,7 @@ def decode_handle(actor_id: str, data: bytes) -> object | None:
         return None
     if row.state != "DEAD":
         return actor_internals.handle_from_bytes(data)
-    with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
+    with contextlib.suppress(Exception):  # Ray 2.61 fails an assertion if it has dropped the class with its job
         return actor_internals.handle_from_bytes(data)
     return None
 

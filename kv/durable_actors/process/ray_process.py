@@ -175,8 +175,8 @@ class RayProcess:
     def _find_namespace(self, name: str) -> str:
         """Returns this actor's namespace, by searching the actors of this name in all namespaces for this one.
 
-        The runtime context has only the job's namespace, and `.options(namespace=...)` may have given the actor
-        another."""
+        The runtime context of Ray 2.61 has only the job's namespace, and `.options(namespace=...)` may have given the
+        actor another."""
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
         namespaces = [row["namespace"] for row in rows if row["name"] == name]
         for namespace in namespaces:

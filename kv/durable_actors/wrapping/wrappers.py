@@ -159,7 +159,7 @@ def methods_of(cls: type) -> dict[str, Method]:
 
 
 def is_async_class(cls: type) -> bool:
-    """Whether Ray runs the class on an event loop."""
+    """Whether Ray runs the class on an event loop. Ray 2.61 does so for any coroutine method, even a private one."""
     members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
     functions = [getattr(member, "__func__", member) for member in members]  # unwraps static and class methods
     return any(map(is_async_function, functions))

@@ -140,7 +140,7 @@ def get(reference: Any) -> Any:
 
 
 def cancel_and_wait(call: Any) -> None:
-    """Ray can lose the cancellation of a call that is about to begin (findings/ray-async-actor-misses-a-cancel.sh)."""
+    """An async actor of Ray 2.61 can miss the cancellation of a call that is about to begin."""
 
     def is_cancelled() -> bool:
         ray.cancel(call)

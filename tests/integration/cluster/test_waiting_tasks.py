@@ -122,8 +122,7 @@ def test_a_mailbox_and_a_future_wake_the_task_without_waiting_for_a_poll(store: 
 
 def test_an_alarm_ends_the_wait_with_its_own_exception(store: kv.Client) -> None:
     """An exception raised by a signal handler inside `ray.wait` is lost at the next miss in Python's type cache
-    (findings/ray-wait-loses-an-alarm.sh). The timer forces such a miss, so the task must have left `ray.wait` in
-    time."""
+    (Ray 2.61). The timer forces such a miss, so the task must have left `ray.wait` in time."""
 
     def wait(client: kv.Client) -> object:
         before = signal.signal(signal.SIGALRM, lambda *_: 1 / 0)

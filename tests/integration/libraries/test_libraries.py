@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.libraries, pytest.mark.cluster]
         pytest.param("python with_tune.py", ("tune",), id="tune"),
         pytest.param("python with_optuna.py", (), id="optuna under tune"),
         pytest.param("python with_train.py", ("train",), id="train"),
-        pytest.param(  # without the address, the job may join another Ray (findings/ray-job-runs-on-the-last-ray.sh)
+        pytest.param(  # without the address, a job of Ray 2.61 joins the Ray that this machine has started last
             "ray job submit --working-dir . -- env RAY_ADDRESS={address} python submitted.py",
             ("job-driver", "job-task"),
             id="submitted job",

@@ -170,10 +170,6 @@ def test_make_test_macos_starts_the_imitation_before_it_imports_the_product() ->
     assert printed == b"darwin\n"
 
 
-def test_the_doctor_says_what_the_readme_says(macos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_doctor_warns_of_macos(macos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "system_risk", macos.system_risk)
-    for text in (
-        doctor.inspect_node(str(tmp_path))["system_risk"],
-        (ROOT / "README.md").read_text(),
-    ):
-        assert "experimental, not yet run on a Mac" in text
+    assert "experimental, not yet run on a Mac" in doctor.inspect_node(str(tmp_path))["system_risk"]

@@ -2,8 +2,8 @@
 
 After `df["open"] = df["price"]` the two columns share one array, and so they do after a load (views.py). pandas keeps
 columns in blocks. Each block or index has a reference tracker, which lists all blocks and indexes that share its array,
-and pandas copies the array before a write if there are others. The pickles of pandas leave the trackers out, so after a
-load a write to `price` would change `open` too.
+and pandas copies the array before a write if there are others. The pickles of pandas 3.1 leave the trackers out, so
+after a load a write to `price` would change `open` too.
 
 So this file pickles each *holder* of an array, a block or an index, together with a list that stands for its tracker:
 
