@@ -145,7 +145,6 @@ class RemoteRecorder:
         self._has_warned = False
         self._clock = clock
         self._fingerprinter = fingerprinter
-        self._takes_spans = hasattr(fingerprinter, "takes_spans")
         self._bound_ns = 0
         """The clock's error bound."""
         self._corrected_at_ns = INT64_MIN
@@ -200,8 +199,6 @@ class RemoteRecorder:
 
     def enrol(self, label: str, timeout_s: float) -> None:
         """Tells the recorder actor that a client of this process may write from now on. Raises RayError."""
-        if not hasattr(self._actor, "enrol"):  # a running store of release 3.0 lacks it
-            return
         if label in self._enrolled_labels and not self._has_signed_off:
             return
         self._labels = (*(each for each in self._labels if each != label), label)[-LABELS_MAX:]
@@ -237,15 +234,10 @@ class RemoteRecorder:
         """From now on sends a message every second, even without rows, so that the run shows until when this process
         has lived. Returns the process's name in those messages. `work` is asked before each batch."""
         self._open_work = [*(each for each in self._open_work if each() is not None), *map(ref, work)]
-        if hasattr(self._actor, "append_with_heartbeat"):  # a running store of release 1.0.0 lacks it
-            self._heartbeat_at_s = 0.0
+        self._heartbeat_at_s = 0.0
         return self._name
 
     def record(self, frame: str, row: Row) -> None:
-        if not self._takes_spans:  # the run's format, and its readers, know no spans
-            if frame == "spans":
-                return
-            row.pop("span_id", None)
         self._rows.offer(frame, self._fingerprinter.apply(frame, row))
         if row.get("t_intended") is not None:
             self._is_driver = True

@@ -480,7 +480,7 @@ def stop_recorder(group: str, timeout_s: float = 15.0) -> str | None:
             if actor is not None:
                 directory = get(actor.close.remote(), timeout_s)
         if directory is not None:
-            node = "the recorder's node" if run is None else f"node {run.node}"  # release 2.3 leaves no note
+            node = "the recorder's node" if run is None else f"node {run.node}"  # `announce` may not have run
             # Python shows no lower level by default, and a job's output may be all that its user sees.
             LOG.warning(RUN_RECORDED, group, directory, node)
         elif run is not None and run == find_open_run(group):  # otherwise another shutdown has reported the run

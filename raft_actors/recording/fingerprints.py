@@ -173,8 +173,6 @@ class Fingerprinter:
     _secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
     """The key of the hash. It stays in memory: with it, a reader of the run could confirm a guess."""
     _reads: _Reads = field(default_factory=_Reads, repr=False, compare=False)
-    takes_spans: bool = True
-    """Not set in the fingerprinter that a running store of release 3.1 sends, whose run has no spans."""
 
     @classmethod
     def repeatable(cls) -> Self:
@@ -186,7 +184,7 @@ class Fingerprinter:
         if frame == "calls" and type(once_id := row.get("call_id")) is RawValue:
             row["call_id"] = self._digest(row["key"], once_id.body)
         elif frame == "ops":
-            if self.reveals_values and hasattr(self, "_reads"):  # the run of a store of release 3.0 has no such column
+            if self.reveals_values:
                 self._add_new_bytes(row)
             self._replace_values(row)
             self._rename_keys(row)

@@ -357,8 +357,8 @@ class CollectionRoute(ABC):
 
     def notify(self, hosts: Iterable[HostId], method: str, *args: Any) -> None:
         """Invokes a method of each of these hosts that is running, and waits for at most the store's default timeout.
-        Ignores their errors, and the hosts of a release without that method. Raises `HeadUnreachable`."""
-        calls = [getattr(handle, method).remote(*args) for handle in self._running(hosts) if hasattr(handle, method)]
+        Ignores their errors. Raises `HeadUnreachable`."""
+        calls = [getattr(handle, method).remote(*args) for handle in self._running(hosts)]
         self._unfinished(calls, finite_s(timeout_of(self.store)))
 
     def active_ids(self, plan: CollectionPlan, timeout_s: float) -> dict[HostId, set[str] | None]:
@@ -366,10 +366,7 @@ class CollectionRoute(ABC):
         time. Raises `HeadUnreachable`."""
         handles = {host: self.find(host) for host in hosts_in(*plan.generations)}
         running = {host: handle for host, handle in handles.items() if handle is not None}
-        calls = {}
-        for host, handle in running.items():
-            if hasattr(handle, "active_ids"):  # the host of an earlier release lacks the method
-                calls[host] = handle.active_ids.remote().future()
+        calls = {host: handle.active_ids.remote().future() for host, handle in running.items()}
         wait(calls.values(), timeout_s)
         answers: dict[HostId, set[str] | None] = dict.fromkeys(running)
         for host, call in calls.items():

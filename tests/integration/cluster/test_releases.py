@@ -30,6 +30,7 @@ COMMITS = {
     "2.1.0": "0d6d9bcd",
     "2.2.0": "135b44ad",
     "3.0.0": "cb169118",
+    "3.1.0": "446bf3c1",
 }
 
 
@@ -261,7 +262,7 @@ kv.entities(Clock, "clocks", hosts=1).stop()
 CLOCKS_AFTER = """
 kv.types.Entities("prod", "forgotten").delete("bob")
 try:
-    kv.entities(Clock, "forgotten")
+    kv.entities(Clock, "forgotten", hosts=1)
 except kv.errors.IncompatibleVersion as error:
     exec(str(error).partition("end them with ")[2].partition(", and call")[0])
     report(was_rejected=True)
@@ -275,7 +276,7 @@ for name in ("clocks", "forgotten"):
 
 def assert_clocks_continued(found: dict[str, Any], old_release: str) -> None:
     """Checks the report of `CLOCKS_AFTER`: no tick is lost or repeated, and an order from before is not paid again."""
-    assert found["was_rejected"]
+    assert found.get("was_rejected", False) == (old_release != "2.0.0")
     for each in (found["clocks"], found["forgotten"]):
         numbers, versions = zip(*each["ticks"], strict=True)
         assert (numbers, set(versions)) == (tuple(range(len(numbers))), {old_release, __version__})
@@ -292,7 +293,9 @@ def test_the_manuals_steps_upgrade_running_entities_with_timers(
     with bare_cluster(tmp_path) as cluster:
         cluster.add("head", old_python)
         connect = f"{PREAMBLE}ray.init({cluster.address!r})\nARCHIVE = {str(tmp_path / 'archive')!r}"
-        cluster.command(old_python, "-c", connect + clocks + CLOCKS_BEFORE)
+        # Only 2.0 can stop its own hosts, so the page tells its users to leave none running.
+        stop_all = 'kv.entities(Clock, "forgotten", hosts=1).stop()' if old_release == "2.0.0" else ""
+        cluster.command(old_python, "-c", connect + clocks + CLOCKS_BEFORE + stop_all)
         assert "Its data was kept" in shell(cluster, old_python, steps(1, 2))
         shell(cluster, sys.executable, steps(4))
         hooks.write_text("")
@@ -314,7 +317,7 @@ report(versions=[row.peer["version"] for name in ("prod", "tally") for row in me
 
 
 @pytest.mark.slow_cluster
-@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0"])
+@pytest.mark.parametrize("old_release", ["2.2.0", "3.0.0", "3.1.0"])
 def test_the_manuals_steps_upgrade_a_store_a_users_state_machine_and_running_entities(
     tmp_path: Path, old_python: Path, old_release: str
 ) -> None:

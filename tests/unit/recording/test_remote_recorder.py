@@ -66,20 +66,13 @@ def test_a_process_that_ends_sends_its_last_rows() -> None:
     assert (ended.returncode, ended.stdout) == (3, "xxxxx"), ended.stderr
 
 
-@pytest.mark.parametrize("is_of_release_3_1", [False, True])
-def test_an_open_span_is_sent_with_its_newest_tags_and_announces_no_write(
-    is_of_release_3_1: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A store of release 3.1 that is still running writes a format without spans."""
+def test_an_open_span_is_sent_with_its_newest_tags_and_announces_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[remote_recorder.RowBatch] = []
     monkeypatch.setattr(RemoteRecorder, "_send_for_ever", lambda _: None)
     monkeypatch.setattr(RemoteRecorder, "_append", lambda _, batch: sent.append(batch))
     monkeypatch.setattr(remote_recorder, "has_left_ray", lambda: False)
     monkeypatch.setattr(remote_recorder, "SPAN_OPEN_NS", 1)
-    fingerprinter = Fingerprinter()
-    if is_of_release_3_1:
-        object.__delattr__(fingerprinter, "takes_spans")
-    rows = RemoteRecorder("g", None, RunClock.start(), fingerprinter)
+    rows = RemoteRecorder("g", None, RunClock.start(), Fingerprinter())
     with Records(rows, None).marked_span("job", {}) as span:
         rows._send(is_last=False)
         rows._send(is_last=False)
@@ -88,7 +81,7 @@ def test_an_open_span_is_sent_with_its_newest_tags_and_announces_no_write(
     rows.close()
     lines = [json.loads(each.data) for batch in sent for _, each in batch.written]
     expected = [(None, False), ([{"id": 17}], False), ([{"id": 17}], True)]
-    assert [(each.get("tags"), "t_return" in each) for each in lines] == ([] if is_of_release_3_1 else expected)
+    assert [(each.get("tags"), "t_return" in each) for each in lines] == expected
     assert not any(batch.more_may_come for batch in sent)
 
 
@@ -169,7 +162,8 @@ class TestFindRecorder:
     def test_a_restarted_group_gets_a_new_recorder(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Rows sent to the old recorder would be lost."""
         join = SimpleNamespace(remote=lambda: (RunClock.start(), Fingerprinter()))
-        actors = [SimpleNamespace(join=join, run=run) for run in (1, 2)]
+        ignored = dict.fromkeys(("enrol", "sign_off", "append"), SimpleNamespace(remote=lambda *_: None))
+        actors = [SimpleNamespace(join=join, run=run, **ignored) for run in (1, 2)]
         monkeypatch.setattr(ray, "is_initialized", lambda: True)
         monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
         monkeypatch.setattr(remote_recorder, "find_actor", lambda name: actors[0])
@@ -413,9 +407,8 @@ def test_a_durable_actor_whose_call_hangs_is_seen_until_the_end(
 def test_a_stalled_recorder_delays_a_durable_actor_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     resumed = threading.Event()
     monkeypatch.setattr(remote_recorder, "result_of", lambda *_: resumed.wait())
-    client = RemoteRecorder(
-        "g", SimpleNamespace(append=SimpleNamespace(remote=lambda *_: None)), RunClock.start(), Fingerprinter()
-    )
+    recorder_actor = SimpleNamespace(append_with_heartbeat=SimpleNamespace(remote=lambda *_: None))
+    client = RemoteRecorder("g", recorder_actor, RunClock.start(), Fingerprinter())
     try:
         actor = ActorRecording(client, PlayedProcess(1, is_restarted=True), "it", "Cart")
         monkeypatch.setattr(client, "send_now", lambda _: pytest.fail("a second wait"))
