@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 import pandas as pd
+from rich import filesize
 
 from raft_actors.analysis.checker.read_back import HEADS, accesses, loads, read_back
 from raft_actors.analysis.checker.search import Judgement
@@ -28,7 +29,6 @@ from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
     actor_name,
-    byte_size,
     counted,
     duration,
     fault_name,
@@ -340,7 +340,7 @@ def _snapshots(run: Run) -> Iterator[Finding]:
         what = f"took {counted(len(rows), 'snapshot')}"
         if how == "installed":
             what = f"installed {counted(len(rows), 'snapshot')} from another member"
-        size, longest = byte_size(rows["bytes"].max()), duration(rows["duration_ms"].max())
+        size, longest = filesize.decimal(rows["bytes"].max()), duration(rows["duration_ms"].max())
         up_to = "up to " if len(rows) > 1 else ""
         yield Finding("plain", f"The members {what}, of {up_to}{size} and in {up_to}{longest}.")
 

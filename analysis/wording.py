@@ -179,12 +179,6 @@ def duration(ms: float) -> str:
     return f"{number(ms)} ms" if ms < 999.5 else f"{number(ms / 1000)} s"
 
 
-def byte_size(size_bytes: float) -> str:
-    """12 B, 1.5 kB, 240 MB."""
-    power = sum(size_bytes >= 1000**each for each in range(1, 5))
-    return f"{number(size_bytes / 1000**power)} {('B', 'kB', 'MB', 'GB', 'TB')[power]}"
-
-
 def actor_name(key: str, class_name: str, part: str = "") -> str:
     """Names a durable actor, or one of its methods or attributes: "Cart (shop/7)", "Cart.add (shop/7)"."""
     key = re.sub(r"^\.unnamed/(.{6}).*", r"unnamed \1", key.removeprefix(".entities/"))

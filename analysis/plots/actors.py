@@ -16,6 +16,8 @@ from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
+from matplotlib.ticker import EngFormatter
+from rich.filesize import decimal
 
 from raft_actors.analysis.actor_processes import ActorProcess
 from raft_actors.analysis.arguments import require_run
@@ -24,7 +26,7 @@ from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run, processes_of
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, by_collection, call_times
-from raft_actors.analysis.wording import PHASE_NAMES, actor_name, byte_size, counted, main_phase, number
+from raft_actors.analysis.wording import PHASE_NAMES, actor_name, counted, main_phase, number
 
 PHASE_COLOURS: Final = dict(zip(PHASE_NAMES, ("#B0B0B0", "#0072B2", "#E69F00", "#009E73"), strict=True))
 LOADING: Final[dict[str, Any]] = {"facecolor": "#E69F00"}
@@ -112,10 +114,8 @@ def plot_attribute_writes(run: Run, *, ax: Axes | None = None) -> Axes:
     axes = _lanes(ax, run, _names(table, "attribute"))
     axes.barh(range(len(shown)), shown["bytes"], height=0.62, color=[*[SERIES[0]] * NAMED_MAX, REST_COLOUR])
     rows = zip(shown["bytes"], shown["commits"], strict=True)
-    _notes(
-        axes, [f"{byte_size(size)}: {counted(count, 'write')} of {byte_size(size // count)}" for size, count in rows]
-    )
-    axes.xaxis.set_major_formatter(lambda value, _: byte_size(value))
+    _notes(axes, [f"{decimal(size)}: {counted(count, 'write')} of {decimal(size // count)}" for size, count in rows])
+    axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
     axes.set_xlabel("written in the whole run")
     axes.set_title("Which attribute writes the most", loc="left", fontsize=10)
     return axes

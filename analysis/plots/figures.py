@@ -34,6 +34,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch, StepPatch
 from matplotlib.text import Text
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+from rich import filesize
 
 from raft_actors.analysis.arguments import columns_of, positive_time_span, require_run, timed_frame
 from raft_actors.analysis.frames import join_frames, key_columns, simulated_seeds
@@ -56,7 +57,7 @@ from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.terminal import printable
-from raft_actors.analysis.wording import byte_size, counted, duration, kinds_of, percent, simulated
+from raft_actors.analysis.wording import counted, duration, kinds_of, percent, simulated
 from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -409,7 +410,7 @@ def _draw_snapshots(axes: Axes, run: Run, stored: pd.DataFrame, y: float) -> Non
         axes.hlines([y] * len(rows), rows["begin"], rows["end"], color=colour, linewidth=1.5)
         axes.plot(rows["end"], [y] * len(rows), marker=marker, color=colour, markersize=4, linestyle="")
         for begin, end, size_bytes, ms in rows[["begin", "end", "bytes", "duration_ms"]].to_numpy():
-            lines = byte_size(size_bytes), duration(ms)
+            lines = filesize.decimal(int(size_bytes)), duration(ms)
             width_s = character_s * max(map(len, lines))
             for left in (end + character_s, begin - character_s - width_s):
                 if 0 <= left <= end_s - width_s and not any(

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 import pandas as pd
+from rich import filesize
 
 from raft_actors.analysis.answers import (
     Finding,
@@ -66,7 +67,6 @@ from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
 from raft_actors.analysis.wording import (
     THESE_RUNS_NOTE,
     actor_name,
-    byte_size,
     counted,
     fault_name,
     main_phase,
@@ -329,7 +329,8 @@ def _slowest_method(times: pd.DataFrame) -> str:
 def _largest_writer(writes: pd.DataFrame) -> str:
     row = writes.iloc[0]
     name = actor_name(row["key"], row["class_name"], row["attribute"])
-    return f"{name} wrote {byte_size(row['bytes'])}, which is {100 * row['share']:.0f} % of what the actors wrote."
+    size = filesize.decimal(int(row["bytes"]))
+    return f"{name} wrote {size}, which is {100 * row['share']:.0f} % of what the actors wrote."
 
 
 def _most_restarts(restarts: pd.DataFrame) -> str:

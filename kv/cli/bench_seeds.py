@@ -249,8 +249,8 @@ def _as_ray_tasks(seeds: Sequence[_Seed], address: str) -> Iterator[_FinishedSee
             if isinstance(failure, RayTaskError) and isinstance(failure.cause, click.ClickException):
                 raise failure.cause from None
             raise click.ClickException(
-                f"A seed's Ray task has failed ({last_line(failure)}). Check that each node has the extras `analysis` "
-                "and `cli` of raft-actors, or leave out --address."
+                f"A seed's Ray task has failed ({last_line(failure)}). Check that each node has the extra `analysis` "
+                "of raft-actors, or leave out --address."
             ) from failure
         finally:
             for reference in running:

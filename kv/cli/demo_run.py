@@ -96,7 +96,7 @@ class LiveView:
         if self.live is None:
             click.echo(text, err=True)
         else:
-            self.live.console.print(text, highlight=False, markup=False)
+            self.live.console.print(text)
 
 
 def in_words(status: kv.types.Status) -> str:

@@ -2,8 +2,8 @@
 
 The operation calls `on_progress` with *reports* of the form "PHASE: DETAIL", such as "starting members: 2 of 3 ready".
 
-On a terminal, one line shows the elapsed time and the latest report, and is updated in place. In a log, or if `rich` is
-not installed, each phase gets one line. A phase that takes long gets further lines, which say what it is waiting for.
+On a terminal, one line shows the elapsed time and the latest report, and is updated in place. In a log, each phase gets
+one line. A phase that takes long gets further lines, which say what it is waiting for.
 """
 
 from __future__ import annotations
@@ -11,14 +11,11 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from raft_actors.cluster.caller.progress import ProgressLog, refreshing
 from raft_actors.kv.cli.options import say
 from raft_actors.kv.cli.top import live_screen
-
-with suppress(ImportError):  # rich is optional: without it `live_screen` returns None, and `Text` is not needed
-    from rich.text import Text
 
 
 @contextmanager
@@ -29,7 +26,7 @@ def showing_progress() -> Iterator[Callable[[str], None]]:
     def show(report: str, elapsed_s: float) -> None:
         line = f"{elapsed_s:5.1f} s  {report}"
         if live is not None:
-            live.update(Text(line), refresh=True)
+            live.update(line, refresh=True)
         elif log.accepts(report, elapsed_s):
             say(line)
 

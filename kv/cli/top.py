@@ -28,16 +28,11 @@ from raft_actors.kv.cli.options import Common, command_options
 from raft_actors.kv.cli.render import cell, json_text
 
 if TYPE_CHECKING:
-    from raft_actors.cluster.actors import MemberAnswers
-
-try:
-    from rich.console import Console, Group
+    from rich.console import Group
     from rich.live import Live
     from rich.table import Table
 
-    HAS_RICH = True
-except ImportError:  # optional: without rich the output is plain lines
-    HAS_RICH = False
+    from raft_actors.cluster.actors import MemberAnswers
 
 QUANTILES: Final = {0.5: 1, 0.99: 100}
 """The quantiles shown, each with the number of requests that it needs: with fewer, a p99 is a guess."""
@@ -185,16 +180,21 @@ def top(common: Common, interval: float, count: int | None) -> None:
 
 
 def live_screen(file: IO[str], *, transient: bool = False) -> Live | None:
-    """Returns a display that is updated in place; None if `file` is not a terminal or `rich` is not installed.
+    """Returns a display that is updated in place; None if `file` is not a terminal.
 
     A `transient` display is erased when it stops.
     """
-    live = Live(console=Console(file=file), auto_refresh=False, transient=transient) if HAS_RICH else None
-    return live if live is not None and live.console.is_terminal else None
+    from rich.console import Console
+    from rich.live import Live
+
+    console = Console(file=file, markup=False, emoji=False, highlight=False)  # "[b]" or ":x:" may be a user's text
+    return Live(console=console, auto_refresh=False, transient=transient) if console.is_terminal else None
 
 
 def screen(title: str, *parts: Sequence[Mapping[str, Any]] | str) -> Group:
     """Returns a display with a title, followed by the given tables and lines."""
+    from rich.console import Group
+
     shown = (part if isinstance(part, str) else _table(part) for part in parts)
     return Group(title, *(each for part in shown for each in ("", part)))
 
@@ -211,6 +211,8 @@ def _screen(name: str, head: Mapping[str, Any], rows: Sequence[Mapping[str, Any]
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> Table:
+    from rich.table import Table
+
     names = list(dict.fromkeys(name for row in rows for name in row))
     table = Table(box=None, header_style="bold", collapse_padding=True, pad_edge=False)
     for name in names:  # on a narrow terminal, text wraps; a number or an address is never truncated

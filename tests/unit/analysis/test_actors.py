@@ -84,7 +84,7 @@ def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -
     section = page.partition("Durable actors</h2>")[2].partition("<h2>")[0]
     assert section.count("<img") == 4
     assert "Cart.pay (&lt;b&gt;$a$): 10 ms a call, 90 % running" in section
-    assert "Cart.items (&lt;b&gt;$a$) wrote 8 kB, which is 80 %" in section
+    assert "Cart.items (&lt;b&gt;$a$) wrote 8.0 kB, which is 80 %" in section
     assert "had 2 restarts, which cost 4.0 s" in section
     assert "<b>" not in page
 
@@ -102,7 +102,7 @@ def test_figures_show_ten_actors_and_the_rest(run: analysis.Run) -> None:
     many = replace(run, **{name: analysis.frame_from_rows(name, each) for name, each in rows.items()})  # type: ignore[arg-type]
     for plot, name, note in (
         (analysis.plot_call_times, "the rest: 3 methods", "2.33 ms, 100 % running; 6 calls"),
-        (analysis.plot_attribute_writes, "the rest: 3 attributes", "14 B: 6 writes of 2 B"),
+        (analysis.plot_attribute_writes, "the rest: 3 attributes", "14 bytes: 6 writes of 2 bytes"),
         (analysis.plot_actor_crashes, "the rest: 3 actors\n0 restarts", None),
     ):
         axes = plot(many)

@@ -161,7 +161,7 @@ class TestHelp:
         assert all(f"\n{title}:\n  {rows[0][0]} " in shown for title, rows in SECTIONS.items())
 
     @pytest.mark.long
-    def test_help_and_usage_errors_import_neither_ray_nor_an_extra(self) -> None:
+    def test_help_and_usage_errors_import_no_large_library(self) -> None:
         """The list of commands does not import durable actors either."""
         calls = [([*words, "--help"], 0) for words, _ in commands_of(cli)]
         calls += [(words.split(), 2) for words in ("stat", "get", "start --members=0", "load -", "bench --seeds=2")]
@@ -298,8 +298,8 @@ class TestWithoutExtras:
         return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
     @pytest.mark.long
-    def test_the_demo_and_the_benchmark_load_without_rich_and_pandas(self) -> None:
-        done = self.run("raft_actors.kv.cli.main", "bench", "--drop=0", without="rich pandas pyarrow matplotlib")
+    def test_the_demo_and_the_benchmark_load_without_pandas(self) -> None:
+        done = self.run("raft_actors.kv.cli.main", "bench", "--drop=0", without="pandas pyarrow matplotlib")
         assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
 
     @pytest.mark.long

@@ -74,6 +74,12 @@ class TestRows:
         if output != "table":
             assert yaml.safe_load(text) == rows
 
+    def test_a_table_prints_each_page_verbatim_before_it_reads_the_next(self) -> None:
+        key = "[bold]:smile:[/x] " * 20 + "end"
+        pages = iter([[{"key": key, "value": 1}], [{"key": "b", "value": 2}]])
+        assert next(pages_text(pages, "table", ("key", "value"))) == f"{'key':{len(key)}}  value\n{key}  1\n"
+        assert len(list(pages)) == 1
+
     def test_json_in_pages_has_one_row_on_each_line(self) -> None:
         pages = [[{"a": {"b": [1, 2]}}, {"a": "\n\x9b"}], [{"a": None}]]
         lines = ["[", '  {"a": {"b": [1, 2]}},', r'  {"a": "\n\u009b"},', '  {"a": null}', "]"]

@@ -32,12 +32,11 @@ def test_a_stalled_phase_is_logged_without_a_further_report(
 def test_a_terminal_gets_one_line_that_is_updated_in_place(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("rich")
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with showing_progress() as on_progress:
-        for report in ("checking", "starting: [0] of 3", "starting: [1] of 3"):
+        for report in ("checking", "starting: [b]0[/c] of :x: 3", "starting: [1] of 3"):
             on_progress(report)
     shown = capsys.readouterr().err
-    assert "starting: [0] of 3\r\x1b[2K" in shown
+    assert "starting: [b]0[/c] of :x: 3\r\x1b[2K" in shown
     assert shown.count("\n") == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from rich.console import Console
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.common.process import BOUNDS_S, RequestTimes
 from raft_actors.core.types import MemberId
-from raft_actors.kv.cli.top import FIRST_GAUGE_INDEX, Sample, _screen, headline, members, quantile
+from raft_actors.kv.cli.top import FIRST_GAUGE_INDEX, Sample, _screen, headline, live_screen, members, quantile, screen
 
 pytestmark = pytest.mark.quick
 
@@ -95,6 +96,16 @@ def test_a_terminal_of_80_columns_cuts_no_address_and_no_number() -> None:
         console.print(_screen("prod", headline(*looks), members(*looks)))
     for text in (*nodes, "follower", "103", "12.5", "1234", "12345", "4321"):
         assert text in shown.get().split()
+
+
+@pytest.mark.parametrize("text", ["[bold]a[/bold]", "[/closed]", "a:smile:b", "a\\[b]"])
+def test_the_display_shows_markup_and_emoji_codes_as_text(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    live = live_screen(io.StringIO())
+    assert live is not None
+    with live.console.capture() as shown:
+        live.console.print(screen(text, [{"node": text}], text))
+    assert shown.get().count(text) == 3
 
 
 @pytest.mark.parametrize(

@@ -176,6 +176,7 @@ def test_the_oldest_versions_are_those_of_pyproject() -> None:
     oldest = dict(line.partition(",")[0].split(">=") for line in lines)
     for every_ray_has in ("ray", "click", "psutil", "pyyaml"):
         del oldest[every_ray_has]
+    del oldest["rich"]  # no member imports it
     ours = {**packages.DEPENDENCIES, **packages.FOR_BUCKETS}
     assert {name: ".".join(map(str, version)) for name, version in ours.items() if version} == oldest
 
