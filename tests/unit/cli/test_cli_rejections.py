@@ -164,7 +164,7 @@ class TestHelp:
     def test_help_and_usage_errors_import_no_large_library(self) -> None:
         """The list of commands does not import durable actors either."""
         calls = [([*words, "--help"], 0) for words, _ in commands_of(cli)]
-        calls += [(words.split(), 2) for words in ("stat", "get", "start --members=0", "load -", "bench --seeds=2")]
+        calls += [(words.split(), 2) for words in ("stat", "get", "start --members=0", "load", "bench --seeds=2")]
         program = f"""
             import runpy, sys
             sys.modules.update(dict.fromkeys(["ray", "rich", "pandas", "pyarrow", "matplotlib"]))  # their import fails
