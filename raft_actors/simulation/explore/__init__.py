@@ -4,7 +4,6 @@ search.py         the public call: a first run without faults, and then the runs
 outline.py        what the first run shows: the clients, the tasks, and the times of their writes
 machine_check.py  checks in other processes that a user's class is deterministic
 schedule.py       the faults of each run
-crash_points.py   the moments at which a kill is tried, whatever the seed
 stalls.py         brief pauses of tasks, which reorder their calls
 trial.py          one run: a seed, a list of faults and the settings, and how the scenario failed in it
 shrinking.py      drops the faults that the failure does not need, and shortens the others

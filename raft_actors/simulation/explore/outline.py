@@ -9,11 +9,11 @@ from raft_actors.errors import ConfigError
 from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.schema import Row
-from raft_actors.simulation.explore.crash_points import KillPoint
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.simulation import Simulation
+from raft_actors.simulation.tasks.variables import Variables
 
 
 @dataclass(slots=True)
@@ -30,13 +30,13 @@ class Outline:
     ray_tasks: set[str] = field(default_factory=set)
     """The tasks and actors with `@ray.remote`, whose death may end a job."""
     writes: list[Write] = field(default_factory=list)
-    crash_points: list[KillPoint] = field(default_factory=list)
-    """With those of the drivers."""
+    crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
+    """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
     task_methods: set[str] = field(default_factory=set)
-    """How tasks have called the store, such as "submit". The only field that also counts what happens after `heal`."""
+    """How tasks have called the store, such as "submit", even after `heal`. "reply" means a remote call's end."""
     has_stale_reads: bool = False
     stall_points: list[StallPoint] = field(default_factory=list)
 
@@ -54,7 +54,9 @@ class _Watcher:
         sim._recorder.on_operation_end = self._note_operation
         sim._time.on_process_start = self._note_start
         sim._ray.on_reply = self._note_reply
+        sim._time.on_turn_end = self._note_turn
         self._callers: set[str] = set()
+        self._effects: object = (0, None)
 
     @property
     def _elapsed_us(self) -> int:
@@ -64,11 +66,25 @@ class _Watcher:
         if not self._is_done:  # a pause at the very microsecond would not yet find the task
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, task))
 
-    def _note_reply(self, callee: str, caller: str, name: str) -> None:
+    def _note_crash_point(self, label: str, line: object = None, ago_us: int = 0) -> None:
+        """Runs as an event at that moment, to see whether a kill would find anything to end."""
+        if not self._is_done and not (task := self._sim._tasks[label]).has_ended and task.process.is_alive:
+            line = line or (task.process.waiting_place(), *dict.fromkeys(task.process.loop.waiting_places()))
+            self._outline.crash_points[self._elapsed_us - ago_us, label] = line
+
+    def _note_turn(self, task: str) -> None:
+        outside = Variables({}).read(self._sim._ray.outside) if self._sim._ray.outside and not self._is_done else None
+        if (effects := (self._sim._ray.call_count, outside)) != self._effects:
+            self._effects = effects
+            self._sim._time.after(1, self._note_crash_point, task)
+
+    def _note_reply(self, callee: str, caller: str, name: str, delay_us: int) -> None:
         if not self._is_done:  # a Ray program need not call the store
             self._outline.has_calls = True
+            self._outline.task_methods.add("reply")
             line = callee.rpartition("-")[0], name
-            self._outline.crash_points.append(KillPoint(self._elapsed_us + 1, callee, line))
+            for after_us, *point in ((1, callee, line), (1, caller), (delay_us + 1, callee, line)):
+                self._sim._time.after(after_us, self._note_crash_point, *point)
             self._outline.stall_points.append(StallPoint(self._elapsed_us + 1, caller))
 
     def _note_operation(self, row: Row) -> None:
@@ -89,9 +105,8 @@ class _Watcher:
         self._outline.has_calls = True
         if method == "submit":
             self._outline.writes.append(Write(self._elapsed_us, client))
-            if is_task and not (task := self._sim._tasks[client]).has_ended:
-                line = task.process.waiting_place(), *dict.fromkeys(task.process.loop.waiting_places())
-                self._outline.crash_points += [KillPoint(self._elapsed_us + side, client, line) for side in (-1, 1)]
+            for ago_us in (2, 0) if is_task else ():  # before the request has left, and afterwards
+                self._sim._time.after(1, self._note_crash_point, client, None, ago_us)
         elif method == "query" and decode_query(data).consistency == "stale":
             self._outline.has_stale_reads = True
 
@@ -150,7 +165,7 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "the final checks; if a final check has to write, make it with sim.connect"
         )
     has_ray_processes = any(task.is_remote for task in result.sim._tasks.values())
-    if result.error is None and has_ray_processes and not (outline.crash_points or outline.task_methods):
+    if result.error is None and has_ray_processes and not outline.task_methods:
         raise ConfigError(
             "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "

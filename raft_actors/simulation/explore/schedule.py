@@ -1,4 +1,4 @@
-"""Decides the faults of each run. Beside the runs at crash points (crash_points.py), three kinds take turns:
+"""Decides the faults of each run. Beside one run for each crash point (outline.py), three kinds take turns:
 
 *Random runs* have a seed of their own, and a list from `draw_list`.
 
@@ -12,15 +12,15 @@ faults at any time, which also finds the bugs that need several of them, or anot
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
 from raft_actors.config import RaftConfig
-from raft_actors.faults.random_lists import draw_aimed, draw_list, draw_long_list
+from raft_actors.faults.random_lists import RESTART_S, draw_aimed, draw_list, draw_long_list
 from raft_actors.kv.config import Config
-from raft_actors.simulation.explore.crash_points import kills_at
 from raft_actors.simulation.explore.outline import Outline
 from raft_actors.simulation.explore.stalls import draw_stalls
 from raft_actors.simulation.explore.trial import Trial
@@ -35,8 +35,13 @@ LONG_EVERY: Final = 4
 
 
 def crash_trials(calm: Trial, outline: Outline) -> list[Trial]:
-    points = [point for point in outline.crash_points if point.task not in outline.drivers]
-    return [replace(calm, faults=[kill]) for kill in kills_at(points)]
+    """Returns a run with one kill for each crash point. Every line has its turn before any has another."""
+    hits, turns = Counter[object](), dict[tuple[float, float, str, str], int]()
+    for (at_us, task), line in outline.crash_points.items():
+        if task not in outline.drivers:
+            turns[at_us / 1e6, RESTART_S, "kill", task] = hits[line]
+            hits[line] += 1
+    return [replace(calm, faults=[kill]) for kill in sorted(turns, key=turns.__getitem__)]
 
 
 def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:

@@ -43,11 +43,11 @@ def explore(
 ) -> dict[str, Any]:
     """Runs a scenario in many simulations under random faults, and shrinks the first failure to the fewest faults.
 
-    A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write of a
-    task or an actor, and before each remote call's reply. Every other run then tries a kill at one of them, until each
-    has had one. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow
-    down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
-    itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write, remote
+    call and reply of a task or an actor, and after each change of an object of `sim.outside`. Every other run tries a
+    kill at the next of them. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate
+    members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
+    fault ends by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -81,7 +81,7 @@ def explore(
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
             code that repeats the failure.
-        ConfigError: An argument is invalid. Or the scenario injects faults itself. Or a pass would have tested
+        ConfigError: An argument is invalid. Or the scenario injects faults, or keeps state. Or a pass would have tested
             nothing: before `heal` no simulated client makes a call or none of the tasks begins, tasks write but none
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
@@ -118,16 +118,20 @@ def _search(
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
     calm = replace(calm, calm_s=first.ended_s)
     crashes, others = crash_trials(calm, outline), trials(calm, outline)
-    effective, tried_count = Counter[str](), 0
+    effective, tried_count = Counter[str](), min(len(crashes), runs // 2)
     for number in range(1, runs + 1):
-        is_crash = number % 2 == 1 and number // 2 < min(len(crashes), runs // 2)
+        is_crash = number % 2 == 1 and number // 2 < tried_count
         show(f"searching: run {number} of {runs}")
         result = (crashes[number // 2] if is_crash else next(others)).run()
         if result.error is not None:
             raise _counterexample(result, number, first, outline.length_s, record_dir, show)
         rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"]]
         effective.update(row["kind"] for row in rows)
-        tried_count += is_crash and bool(rows)
+        if is_crash and not rows:
+            raise ConfigError(
+                f"run {number} differs from the first run before any fault, so its kill has missed: keep no state "
+                "between runs, as in a global or a file, and create or reset it in the scenario instead"
+            )
     faults = dict(effective.most_common())
     return {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
 

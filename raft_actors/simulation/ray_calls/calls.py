@@ -51,6 +51,7 @@ class RemoteCall:
         inspect.signature(function).bind(*args, **kwargs)
         self.caller, self.name, self.retries = caller, name, retries
         self._keywords = list(kwargs)
+        caller.cluster.call_count += 1
         sent = [each if type(each) is Ref else Parcel(each) for each in (*args, *kwargs.values())]
         self._arguments = [Ref(caller, each) if isinstance(each, Parcel) and each.is_large else each for each in sent]
         self._refs = [Ref(caller, call=self) for _ in range(result_count)]

@@ -78,7 +78,7 @@ class VirtualRay:
     ) -> None:
         self.time, self._restart_ms, self._tasks, self._add_task = time, restart_ms, tasks, add_task
         self._rng = Random(f"{seed}/ray")
-        self.numbers = itertools.count(1)
+        self.numbers, self.call_count = itertools.count(1), 0
         self.outside: dict[int, object] = {}
         """The things of `Simulation.outside`, by their ids."""
         self.variables = Variables(self.outside)
@@ -95,7 +95,7 @@ class VirtualRay:
         self._label_counts = Counter[str]()
         self._exported: dict[object, Parcel] = {}
         self.run_function: Callable[..., Any] = lambda label, name, code, args, kwargs: code(*args, **kwargs)
-        self.on_reply: Callable[[str, str, str], object] = lambda callee, caller, name: None
+        self.on_reply: Callable[[str, str, str, int], object] = lambda callee, caller, name, delay_us: None
         self.on_death: Callable[[str, str], object] = lambda label, words: None
         """Like the two above, this lets `explore` watch. It gets the deaths that the program itself has caused."""
 
@@ -164,9 +164,9 @@ class VirtualRay:
             if process.is_alive:  # the end of the simulation runs the events of the dead too
                 deliver()
 
-        self.on_reply(process.label, call.caller.process.label, call.name)
+        self.on_reply(process.label, call.caller.process.label, call.name, delay_us := self.hop_us())
         self.unsent_replies[process] += 1
-        process.after(self.hop_us(), send)
+        process.after(delay_us, send)
 
     def crash(self, process: TaskProcess, words: str) -> None:
         """A death that is the program's own doing, and no fault."""

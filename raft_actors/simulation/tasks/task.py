@@ -24,6 +24,8 @@ from raft_actors.simulation.virtual_time import VirtualTime
 
 RETRY_US: Final = 1000
 """From an exception to the next attempt."""
+RETURN_S: Final = 1e-5
+"""From a function's end to its result, if there is an outside world."""
 
 
 def plain_function(function: Any) -> Callable[..., Any]:
@@ -151,6 +153,8 @@ class SimulatedTask:
         value, error = None, None
         try:
             value = self._call(process)
+            if process.ray.outside and not self.is_remote:  # as before a reply, a kill can follow the last change
+                process.wait_until(None, RETURN_S)
         except BaseException as failure:
             error = failure
         if not process.is_alive:

@@ -48,21 +48,21 @@ class Variables(pickle.Pickler):
     def before_turn(self, own: dict[tuple[Any, str], Any]) -> None:
         """`own` has the variables of which the process has its own value. It gets the caches that it lacks."""
         if self.is_check_due or (this_thread.note_misuse and not self._hashes):
-            self._hashes, self.is_check_due = self.check() or self._read(), False
+            self._hashes, self.is_check_due = self.check() or self.read(self.roots), False
         fresh = functools.cache(lambda cache: functools.lru_cache(**cache.cache_parameters())(cache.__wrapped__))
         own.update({key: fresh(cache) for key, cache in self.caches.items() if key not in own})
 
     def check(self) -> dict[tuple[str, int], bytes]:
         """Tells a search of any change since the last check. The scenario may then change what it likes."""
         before, self._hashes = self._hashes, {}
-        for key, found in (hashes := self._read() if before and this_thread.note_misuse else {}).items():
+        for key, found in (hashes := self.read(self.roots) if before and this_thread.note_misuse else {}).items():
             if key[0] and before.get(key, found) != found and this_thread.note_misuse:
                 this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
         return hashes
 
-    def _read(self) -> dict[tuple[str, int], bytes]:
+    def read(self, roots: object) -> dict[tuple[str, int], bytes]:
         """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""
-        self._queue: list[tuple[str, int, object]] = [("", 0, self.roots)]
+        self._queue: list[tuple[str, int, object]] = [("", 1, roots)]
         self._seen, hashes = set[object](), {}
         for name, space, value in self._queue:
             if not name or (name, space) not in hashes:

@@ -12,7 +12,7 @@ import pytest
 import ray
 from ray.exceptions import ActorDiedError, WorkerCrashedError
 
-from raft_actors import Counterexample, explore, kv, simulate
+from raft_actors import ConfigError, Counterexample, explore, kv, simulate
 from raft_actors.simulation.explore import schedule, shrinking
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
@@ -38,6 +38,12 @@ def failure_of(scenario: Any, **options: Any) -> Counterexample:
     with pytest.raises(Counterexample) as raised:
         explore(scenario, members=1, **options)
     return raised.value
+
+
+def fails_at_a_crash_point(scenario: Any) -> bool:
+    first, outline = first_run(Trial(scenario=scenario, seed=0, options={"members": 1}), AppliedCommands())
+    assert first.error is None
+    return any(isinstance(run.run().error, AssertionError) for run in schedule.crash_trials(first.trial, outline))
 
 
 @ray.remote
@@ -98,6 +104,85 @@ class TestCrashPoints:
         assert failure_of(scenario, runs=6).runs == 5
         tried = explore(lambda sim: scenario(sim, 9), members=1, runs=3)
         assert (tried["crash_points"], tried["crash_points_tried"]) == (24, 1)
+
+    def test_one_lies_after_an_actors_reply(self) -> None:
+        @ray.remote(max_restarts=-1, max_task_retries=-1)
+        class Total:
+            value = 0
+
+            def add(self) -> int:
+                self.value += 1
+                return self.value
+
+            def log(self, disk: dict[str, int]) -> None:
+                disk.setdefault("total", self.value)
+
+        def main(disk: dict[str, int]) -> None:
+            ray.get((total := Total.remote()).add.remote())
+            ray.get(total.log.remote(disk))
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(main, disk := sim.outside(dict[str, int]())))
+            assert disk == {"total": 1}
+
+        assert fails_at_a_crash_point(scenario)
+
+    @pytest.mark.parametrize("order", ["mark, send", "send, mark"])
+    def test_they_lie_on_both_sides_of_a_remote_call(self, order: str) -> None:
+        @ray.remote
+        def put() -> None:
+            kv.connect(timeout_s=None).put("mark", True)
+
+        @ray.remote
+        def notify(sent: list[int]) -> None:
+            if not kv.connect(timeout_s=None).get("mark"):
+                sent += [1] * (order == "send, mark")
+                ray.get(put.remote())
+                sent += [1] * (order == "mark, send")
+
+        def scenario(sim: Sim) -> None:
+            sent = sim.outside(list[int]())
+            sim.gather(sim.task(notify, sent))
+            assert sent == [1]
+
+        assert fails_at_a_crash_point(scenario)
+
+    def test_one_lies_after_a_change_of_the_outside_world(self) -> None:
+        def export(disk: dict[str, str]) -> None:
+            if "file" not in disk:
+                disk["file"] = "half"
+                time.sleep(0)
+                disk["file"] = "whole"
+            kv.connect(timeout_s=None).get("a")
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(export, disk := sim.outside(dict[str, str]())))
+            assert disk == {"file": "whole"}
+
+        assert fails_at_a_crash_point(scenario)
+
+    def test_one_lies_between_a_tasks_last_change_and_its_result(self) -> None:
+        def scenario(sim: Sim) -> None:
+            sent = sim.outside(list[object]())
+            sim.gather(sim.task(lambda: sent.append(kv.connect(timeout_s=None).get("address"))))
+            assert len(sent) == 1
+
+        assert fails_at_a_crash_point(scenario)
+
+    def test_a_kill_that_misses_is_no_pass(self) -> None:
+        done: set[int] = set()
+
+        def work() -> None:
+            if not done:
+                kv.connect(timeout_s=None).put("a", 1)
+                done.add(1)
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(work))
+
+        with pytest.raises(ConfigError, match="run 1 differs from the first run"):
+            explore(scenario, members=1, runs=4)
+        assert explore(lambda sim: (done.clear(), scenario(sim)), members=1, runs=4)["crash_points_tried"] == 2
 
     def test_a_long_task_has_the_time_to_start_again(self) -> None:
         def work() -> None:
@@ -182,4 +267,4 @@ class TestJobs:
             sim.faults.heal()
             assert sim.connect().get("runs") == 1
 
-        assert [each[2:] for each in failure_of(scenario, runs=10).faults] == [("kill", "task-1")]
+        assert [each[2:] for each in failure_of(scenario, runs=16).faults] == [("kill", "task-1")]

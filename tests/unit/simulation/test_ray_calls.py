@@ -306,7 +306,7 @@ class TestExplore:
         def ask() -> None:
             ray.get(Cell.options(**options).remote().read.remote())
 
-        assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=8)["crash_points_tried"] == 2
+        assert explore(driving(lambda: ray.get(ask.remote())), members=1, runs=8)["crash_points_tried"] == 4
 
     def test_a_name_that_a_kill_has_freed_is_no_bug_but_one_that_the_program_has_freed_is(self) -> None:
         def main(is_dropped: bool) -> None:
