@@ -18,6 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
+from raft_actors import __version__
 from tests.benchmarks import network_trials, wait_trials
 from tests.benchmarks.against import BASE, HERE, commit_of, reached
 from tests.benchmarks.figures import short
@@ -199,7 +200,7 @@ def run_bad_networks(
     with ThreadPoolExecutor(1 if ON_RAY & set(trials) else os.cpu_count()) as threads:
         for (trial, _, label), turn in zip(runs, threads.map(lambda each: run(*each), runs), strict=True):
             results[trial][label].append(turn)
-    sentences = [f"Simulated figures are medians of {seeds} seeds."] if set(trials) - ON_RAY else []
+    sentences = [f"Simulated with {seeds} seeds: raft-actors {__version__}."] if set(trials) - ON_RAY else []
     if ON_RAY & set(trials):
         sentences.append(f"On Ray: {conditions(Size(turns=seeds))}.")
     if BASE in trees:
@@ -221,17 +222,20 @@ def target_rows(results: Results) -> list[dict[str, str]]:
     for row in ROWS:
         if not (measured := [results[trial] for trial in row.trial.split() if trial in results]):
             continue
-        if row.figure not in measured[0][HERE][0]:  # a published run may be older than the row
-            continue
-        combine = sum if row.figure.endswith("failed") else max if row.figure in ("slowest", "most") else median
         values = {
-            label: combine(turn[row.figure] for each in measured for turn in each[label]) for label in measured[0]
+            label: combined(row.figure, [turn for each in measured for turn in each[label]]) for label in measured[0]
         }
         cells = {"trial": row.title} | {label: short(value) for label, value in values.items()}
         if BASE in values:
             cells |= _compared(row, values[BASE], values[HERE])
         rows.append(cells)
     return rows
+
+
+def combined(figure: str, turns: Sequence[Turn]) -> float:
+    """One figure of several seeds: the sum of failures, the largest of extremes, and otherwise the median."""
+    combine = sum if figure.endswith("failed") else max if figure in ("slowest", "most") else median
+    return combine(turn[figure] for turn in turns)
 
 
 def _compared(row: Row, base: float, here: float) -> dict[str, str]:

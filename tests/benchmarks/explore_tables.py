@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import mean, median
 from typing import Final
 
-from tests.benchmarks.against import BASE, HERE
+from tests.benchmarks.against import HERE
 from tests.benchmarks.shapes.side import Turn
 from tests.benchmarks.shapes.turns import Results
 
@@ -60,9 +60,8 @@ def crash_rows(results: Results) -> list[dict[str, str]]:
 
 
 def bug_rows(results: Results) -> list[dict[str, str]]:
-    """One row for each bug, and one for all. The base has a column only if it has searched for each of them."""
+    """One row for each bug, and one for all."""
     names = [name for name in TITLES if name in results]
-    has_base = all(BASE in results[name] for name in names)
 
     def row(title: str, names: Sequence[str]) -> dict[str, str]:
         turns = [turn for name in names for turn in results[name][HERE]]
@@ -73,7 +72,7 @@ def bug_rows(results: Results) -> list[dict[str, str]]:
             "faults left, median": f"{median(turn.get('faults', math.inf) for turn in turns):g}",
             "false alarms": _alarms([results[name] for name in names]),
             "CPU time to find and shrink, s": f"{cpu_s(results, names, HERE):.1f}",
-        } | ({"in the base, s": f"{cpu_s(results, names, BASE):.1f}"} if has_base else {})
+        }
 
     return [*(row(TITLES[name], [name]) for name in names), row("**all**", names)] if names else []
 

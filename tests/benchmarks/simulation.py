@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -148,7 +148,7 @@ def kill_rows(results: Results) -> list[dict[str, str]]:
                 {
                     "of the kills": f"`{measure}`, {percentile}",
                     "on Ray": short(ray[name]),
-                    "simulated": _with_range(seeds, name),
+                    "simulated": with_range(seeds, name),
                     "difference": f"{100 * off:+.1f} %",
                     "reached": reached(-abs(off), -must, -aim),
                 }
@@ -164,7 +164,7 @@ def sweep_rows(results: Results) -> list[dict[str, str]]:
         row = {"dropped": f"{100 * share:g} %"}
         for percentile in ("p50", "p90", "p99"):
             name = f"{share:g} {percentile}_ms"
-            row |= {f"{percentile} on Ray": _cell(ray, name), f"{percentile} simulated": _with_range(seeds, name)}
+            row |= {f"{percentile} on Ray": cell(ray, name), f"{percentile} simulated": with_range(seeds, name)}
         rows.append(row)
     return rows
 
@@ -183,14 +183,9 @@ def fit_advice(results: Results) -> str:
     )
 
 
-def without_targets(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Returns the rows as a document shows them."""
-    return [{name: cell for name, cell in row.items() if name != "reached"} for row in rows]
-
-
-def _cell(turn: Turn, name: str) -> str:
+def cell(turn: Turn, name: str) -> str:
     return short(turn[name]) if name in turn else "-"
 
 
-def _with_range(seeds: Turn, name: str) -> str:
-    return f"{_cell(seeds, name)} ({_cell(seeds, f'{name}_lowest')} to {_cell(seeds, f'{name}_highest')})"
+def with_range(seeds: Turn, name: str) -> str:
+    return f"{cell(seeds, name)} ({cell(seeds, f'{name}_lowest')} to {cell(seeds, f'{name}_highest')})"

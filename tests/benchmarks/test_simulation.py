@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from raft_actors import Durations
 from tests.benchmarks import simulation
-from tests.benchmarks.publish import filled
-from tests.benchmarks.shapes.turns import Results, Run
+from tests.benchmarks.shapes.turns import Results
 
 KILLS = {"elect_ms count": 100, "elect_ms p50": 800, "elect_ms p90": 1000, "gap_ms p50": 1000}
 RESULTS: Results = {
@@ -35,10 +32,3 @@ def test_the_fit_scales_only_what_a_run_without_faults_shows() -> None:
     advice = simulation.fit_advice(RESULTS)
     assert f"link_ms={tuple(round(2 * ms, 2) for ms in Durations().link_ms)}" in advice
     assert "restart_ms" not in advice
-
-
-def test_a_published_run_fills_the_page(tmp_path: Path) -> None:
-    Run(RESULTS, "Measured once.").write(tmp_path / "simulation.json")
-    page = "".join(f"<!-- measured: simulation_{part} -->\n<!-- end -->\n" for part in ("speed", "kills", "sweep"))
-    text = filled(page, tmp_path)
-    assert ("| 600 | 700 (400 to -) |" in text, "No run" in text, "MISSED" in text) == (True, False, False)

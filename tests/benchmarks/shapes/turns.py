@@ -58,11 +58,14 @@ class Run:
     results: Results
     conditions: str
 
-    def write(self, path: Path) -> None:
-        """As JSON, with five digits to a number."""
-        path.parent.mkdir(parents=True, exist_ok=True)
+    def as_json(self) -> str:
+        """With five digits to a number, and a line for each turn."""
         rounded = json.loads(json.dumps(asdict(self)), parse_float=lambda text: float(f"{float(text):.5g}"))
-        path.write_text(json.dumps(rounded).replace(' {"', '\n{"') + "\n")
+        return json.dumps(rounded).replace(' {"', '\n{"')
+
+    def write(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(self.as_json() + "\n")
 
     @classmethod
     def read(cls, path: Path) -> Run | None:
