@@ -54,12 +54,11 @@ nav:
   - performance.md
   - Experiments:
       - raft-by-experiment.md
-      - guide/fault-experiments.md
-      - guide/fault-injection.md
+      - guide/faults.md
       - guide/simulation.md
       - guide/finding-bugs.md
       - reference/ray-in-a-simulation.md
-      - guide/analysing-a-run.md
+      - guide/analysis.md
       - reference/runs.md
   - The store:
       - guide/keys.md

@@ -28,9 +28,8 @@ from tests.support.cluster.isolated_cluster import (
     why_impossible,
 )
 from tests.support.cluster.machines import HEAD, HOME, Machines
-from tests.support.repository.blocks import DOCS, each_block
+from tests.support.repository.blocks import FAULTS_PAGE, each_block
 
-GUIDE: Final = DOCS / "guide" / "fault-experiments.md"
 UID: Final = 4711
 AS_USER: Final = ("setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups")
 SSHD: Final = "/usr/sbin/sshd"
@@ -116,7 +115,7 @@ def start_ssh(user: User, laptop: str) -> None:
 def follow_guide(user: User, laptop: str, folder: str, experiment: str, fetch_and_check: str) -> None:
     """Runs two shell blocks of the guide in a new folder of the laptop."""
     user.run(laptop, f"mkdir {folder}")
-    for name, program in zip(("experiment.py", "fetch.py"), each_block(GUIDE, "python")[-2:], strict=True):
+    for name, program in zip(("experiment.py", "fetch.py"), each_block(FAULTS_PAGE, "py")[-2:], strict=True):
         (user.home(laptop) / folder / name).write_text(program)
     print(output := user.run(laptop, experiment, folder))
     where = re.search(r"recorded its run in (?P<RUN>\S+) on node (?P<NODE>[\d.]+)", output)
@@ -141,7 +140,7 @@ def play(machines: Machines, venv: Path) -> None:
     assert len({user.run(address, "cat /proc/sys/kernel/random/boot_id") for address in addresses}) == 4
     start_ssh(user, laptop)
     start_ray(user, workers)
-    submit, copy, connect, fetch = each_block(GUIDE, "sh")
+    submit, copy, connect, fetch = each_block(FAULTS_PAGE, "sh")
     follow_guide(user, laptop, "job", submit, copy)
     follow_guide(user, laptop, "client", connect, fetch)
 

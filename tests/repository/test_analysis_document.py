@@ -5,16 +5,17 @@ from __future__ import annotations
 import re
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raft_actors import analysis
+from raft_actors import analysis, simulate
 from raft_actors.recording.schema import FRAMES, Column, FrameSchema
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.repository.blocks import blocks
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "runs.md"
-GUIDE = DOCUMENT.parents[1] / "guide" / "analysing-a-run.md"
+GUIDE = DOCUMENT.parents[1] / "guide" / "analysis.md"
 MS = 1_000_000
 
 
@@ -34,7 +35,8 @@ def test_every_column_is_there_as_the_schema_has_it(frame: FrameSchema) -> None:
 
 
 def test_every_public_name_is_explained() -> None:
-    explained = set(re.findall(r"^\| `(\w+)", DOCUMENT.read_text(), re.MULTILINE))
+    first_cells = re.findall(r"^\| (.+?) \|", DOCUMENT.read_text(), re.MULTILINE)
+    explained = set(re.findall(r"`(\w+)", " ".join(first_cells)))
     assert {name for name in analysis.__all__ if not name.startswith("_")} <= explained
 
 
@@ -81,8 +83,11 @@ def test_the_code_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         writer.record("samples", {"member": "0", "time": 0, "log_bytes": 100})
         writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 900 * MS})
     shutil.copytree(tmp_path / "runs" / "one", tmp_path / "runs" / "two")
-    names: dict[str, object] = {}
+    names: dict[str, Any] = {}
     for block in (blocks(GUIDE, "python"), blocks(DOCUMENT, "python")):
         exec(block.replace("<the run's directory>", "one"), names)
     assert (tmp_path / "run.png").stat().st_size > 10_000
-    assert set(names["size"]["log_bytes"]) == {100}  # type: ignore[index]
+    assert set(names["size"]["log_bytes"]) == {100}
+    with simulate() as sim:
+        sim.gather(sim.task(names["drive"], sim.connect(), 5))
+    assert sim.run.ops["t_intended"].count() == 5

@@ -12,7 +12,16 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import CHAT_MODULE, DOCS, DURABLE_PAGE, ENTITIES_PAGE, GUIDE, PROGRAMS, TOUR
+from tests.support.repository.blocks import (
+    CHAT_MODULE,
+    DOCS,
+    DURABLE_PAGE,
+    ENTITIES_PAGE,
+    FAULTS_PAGE,
+    GUIDE,
+    PROGRAMS,
+    TOUR,
+)
 from tests.support.repository.documents import (
     DOCUMENTS,
     ROOT,
@@ -89,8 +98,8 @@ def test_the_product_names_only_pages_that_exist() -> None:
 
 @pytest.mark.parametrize("page", GUIDE, ids=ids)
 def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: Path) -> None:
-    shell = {"sh"} if page.name == "fault-experiments.md" else set()  # tests/campaigns/laptop.py runs them all
-    assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *shell}
+    experiments = {"py", "sh", "output"} if page == FAULTS_PAGE else set()
+    assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text", *experiments}
 
 
 @pytest.mark.parametrize("folder", ["guide", "operations", "reference", "addons"])

@@ -1,4 +1,4 @@
-"""The first example of docs/guide/analysing-a-run.md prints the right latencies for a run of five operations."""
+"""The first example of docs/guide/analysis.md prints the right latencies for a run of five operations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from raft_actors.recording.writer import RunFacts, RunWriter
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "analysing-a-run.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "analysis.md"
 PLACEHOLDER = "runs/<the run's directory>"
 
 

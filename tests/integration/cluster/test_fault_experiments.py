@@ -21,14 +21,14 @@ from raft_actors.kv.cli.bench_faults import Setup
 from raft_actors.kv.cli.bench_load import PlannedCall
 from raft_actors.kv.cli.main import cli
 from tests.support.cluster.programs import joining_environment
-from tests.support.repository.blocks import DOCS, SWEEP, each_block
+from tests.support.repository.blocks import FAULTS_PAGE, SWEEP, each_block
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ray_cluster", "a_real_disk")]
 
 
 def first_cell() -> str:
     """The lines with which the manual begins its experiments in a notebook."""
-    blocks = each_block(DOCS / "guide" / "fault-experiments.md", "python")
+    blocks = each_block(FAULTS_PAGE, "py")
     (block,) = [each for each in blocks if each.endswith("ray.init()\n")]
     return block
 
@@ -154,7 +154,7 @@ def test_the_manuals_program_prints_and_draws_a_sweep(tmp_path: Path) -> None:
     ids=["sizes", "disks", "wan"],
 )
 def test_ten_lines_of_the_manual_draw_their_figure(store: str, drawn: str, expected: object, tmp_path: Path) -> None:
-    blocks = each_block(DOCS / "guide" / "fault-experiments.md", "python")
+    blocks = each_block(FAULTS_PAGE, "py")
     (block,) = [each for each in blocks if f'kv.start("{store}"' in each]
     assert len([line for line in block.splitlines() if line]) <= 10
     program = (

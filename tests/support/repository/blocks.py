@@ -19,16 +19,18 @@ ENTITIES_PAGE = ADDONS / "entities.md"
 test_survives_crashes.py, test_tutorial.py, `make test-pickles` and `make test-libraries`."""
 SERVE_PAGE = ADDONS / "serve-tasks.md"
 """Run by `make test-libraries`."""
+FAULTS_PAGE = DOCS / "guide" / "faults.md"
+"""Its blocks "py" and "sh" are separate experiments, which test_fault_experiments.py, test_bench_simulated.py and
+tests/campaigns/laptop.py run."""
 ARCHIVE_PAGE = DOCS / "operations" / "archive.md"
 RUN_ELSEWHERE = (
-    "analysing-a-run.md",
+    "analysis.md",
     "testing.md",
-    "fault-experiments.md",
     "simulation.md",
     "finding-bugs.md",
 )
-"""Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py,
-tests/integration/cluster/test_fault_experiments.py and tests/unit/simulation/test_guide.py."""
+"""Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and
+tests/unit/simulation/test_guide.py."""
 _GUIDES = sorted([*GUIDE, ARCHIVE_PAGE, DURABLE_PAGE, ENTITIES_PAGE, ADDONS / "optuna.md"], key=lambda page: page.name)
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",

@@ -23,7 +23,7 @@ from raft_actors.analysis.stats.parts import slowest_spans
 from raft_actors.analysis.stats.trace import trace_events
 from raft_actors.errors import ConfigError
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guide" / "analysing-a-run.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guide" / "analysis.md"
 QUEUE_CALLS = ("join", "state", "qsize", "empty", "full", "dead_letters", "retry_dead", "drop_dead", "clear", "delete")
 
 
