@@ -2,9 +2,9 @@
 
 This package treats commands as opaque bytes. kv/client.py and other callers give them their meaning.
 
-The modules limits, operation, route, pending_operations, outcomes, direct and batcher are deterministic: they get the
-time (`now_ms`) and a random generator as arguments. The modules sender, futures, stalls and shared_client add the
-threads. Calls reach the servers' Ray actors through ray_servers.
+The modules limits, operation, route, pending_operations, outcomes, direct, leader_search, diagnosis and batcher are
+deterministic: they get the time (`now_ms`) and a random generator as arguments. The modules sender, futures, stalls and
+shared_client add the threads. Calls reach the servers' Ray actors through ray_servers.
 
 The design and its safety argument are in docs/internals/design/client.md.
 """

@@ -177,7 +177,7 @@ class TestGroupAwaitingItsFirstSnapshot:
         rig.deliver_held()
         rig.pass_time(1_000)
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
-        assert not rig.batcher._awaiting_first_snapshot
+        assert not rig.batcher.diagnosis._awaiting_first_snapshot
 
 
 @pytest.mark.parametrize("knows_leader", [True, False])

@@ -1,0 +1,113 @@
+"""Decides which members a client asks for the leader, and when.
+
+A *lookup* is a read that only the leader answers with success. The batcher (batcher.py) sends the lookups as calls of
+the kind `CONTACT`, and route.py keeps what their answers have shown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from raft_actors.client.limits import ClientLimits
+from raft_actors.client.operation import (
+    OperationKind,
+    ServerCall,
+)
+from raft_actors.client.pending_operations import PendingOperations
+from raft_actors.client.route import (
+    REPEAT_MARGIN_MS,
+    Route,
+    ServerPace,
+    TimeoutEstimator,
+)
+from raft_actors.client.timing import Searches, with_search_begun, with_search_ended
+from raft_actors.core.types import MemberId
+
+
+class LeaderSearch:
+    """One client's search for the leader. Used by one thread at a time."""
+
+    def __init__(
+        self,
+        limits: ClientLimits,
+        route: Route,
+        timeouts: TimeoutEstimator,
+        paces: Mapping[MemberId, ServerPace],
+        contact: PendingOperations,
+        calls: Mapping[int, ServerCall],
+    ) -> None:
+        """All arguments are the batcher's: `contact` has the lookups' slots and backoff, and `calls` the open calls."""
+        self._limits, self._route, self._timeouts, self._paces = limits, route, timeouts, paces
+        self._contact, self._calls = contact, calls
+        self.is_active = False
+        """Whether any work was waiting for a leader when the batcher last looked for calls to send."""
+        self.history: Searches = ()
+        """The times of the latest searches, for the reports of ended operations."""
+
+    def toggle(self, now_ns: int) -> None:
+        """Begin a search, or end the active one."""
+        self.history = (with_search_ended if self.is_active else with_search_begun)(self.history, now_ns)
+        self.is_active = not self.is_active
+
+    def members_to_ask(self, now_ms: int, least_ms: int) -> list[MemberId]:
+        """Returns the members that get a lookup now, out of those whose answer is not still awaited. The next
+        lookups wait for a backoff of at least `least_ms`.
+
+        The group's response time decides how many members are asked:
+
+        - Quick: all members at once, and then the backoff.
+        - Slow: one member at a time, to limit the load, and then the backoff.
+        - Unknown, because no server has answered yet (`usual_ms` is 0): one member at a time, and this method sets no
+          backoff, so the next member can be asked as soon as this one has answered or timed out.
+        """
+        if not self._route.members or now_ms < self._contact.backoff.until_ms:
+            return []
+        awaited = {
+            call.member_id for call in self._calls.values() if call.kind is OperationKind.CONTACT and not call.silent
+        }
+        members = [
+            member_id
+            for member_id in self._route.round_robin(now_ms)
+            if member_id not in awaited and self._may_look_up(member_id, now_ms)
+        ]
+        if not self._timeouts.is_quick:
+            members = [] if awaited else members[:1]
+        if self._timeouts.is_quick or self._timeouts.usual_ms:
+            self._contact.backoff.grow(now_ms, max(least_ms, self._timeouts.usual_ms))
+        return members
+
+    def _may_look_up(self, member_id: MemberId, now_ms: int) -> bool:
+        """Whether a lookup may go to this member. If quick followers name a silent leader, the link to it may be cut,
+        and may be back at any moment. So that leader may be asked again while lost lookups hold its slots."""
+        slots = self._contact.slots[member_id]
+        if slots.is_free(now_ms):
+            return True
+        silent = self._route.unreachable_leader((), now_ms)
+        if silent is None or silent.leader != member_id or not self._timeouts.is_quick or slots.is_exhausted:
+            return False
+        asked_ms = max(lookup.began_ms for lookup in slots.calls.values())
+        return self._paces[member_id].allows_extra_lookup(now_ms - asked_ms)
+
+    def note_lost_lookups(
+        self,
+        answered: ServerCall,
+        hint: MemberId | None,
+        now_ms: int,
+        overtake: Callable[[ServerCall, ServerCall, int], None],
+    ) -> None:
+        """A follower has answered a lookup. If it was prompt, the open lookups at other followers are likely lost.
+
+        The leader that it names needs a quorum to answer, so it may just be slow, unless calls are being lost.
+        `overtake` is called with each earlier lookup at the same follower, `answered` and the time.
+        """
+        pace = self._paces[answered.member_id]
+        is_prompt = now_ms < answered.late_from_ms + REPEAT_MARGIN_MS
+        for lookup in [call for call in self._calls.values() if call.kind is OperationKind.CONTACT]:
+            if lookup.member_id != answered.member_id:
+                its_pace = self._paces[lookup.member_id]
+                lookup.is_likely_lost = is_prompt and (lookup.member_id != hint or pace.is_lossy or its_pace.is_lossy)
+                if lookup.is_likely_lost:  # the group as a whole is quick, so only that server's own pace counts
+                    timeout_ms = max(self._limits.attempt_ms, its_pace.patience_ms)
+                    lookup.patient_until_ms = min(lookup.patient_until_ms, lookup.began_ms + timeout_ms)
+            elif lookup.number < answered.number:
+                overtake(lookup, answered, now_ms)
