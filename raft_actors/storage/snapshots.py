@@ -31,7 +31,14 @@ from typing import Final, NoReturn
 
 from raft_actors.core.entries import Genesis, SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import RaftActorsError, SnapshotDamaged, SnapshotFailed, SnapshotGone, StorageFailed
+from raft_actors.errors import (
+    RaftActorsError,
+    SnapshotDamaged,
+    SnapshotFailed,
+    SnapshotGone,
+    StorageError,
+    StorageFailed,
+)
 from raft_actors.network.names import shell_command
 from raft_actors.protocol.entries import (
     CHUNK_BYTES_MAX,
@@ -530,3 +537,13 @@ def _verified(directory: DataDirectory, name: SnapshotName) -> tuple[SnapshotMet
         for _ in reader.chunks():
             pass
         return reader.meta, reader.genesis
+
+
+def is_complete(directory: DataDirectory, name: SnapshotName) -> bool:
+    """Whether this snapshot can be opened, and has the size that was written."""
+    try:
+        with closing(SnapshotReader(directory, name)) as reader:
+            reader.check_size()
+    except (StorageError, OSError):
+        return False
+    return True

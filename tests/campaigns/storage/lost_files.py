@@ -29,7 +29,7 @@ from raft_actors.peer.snapshots import manager
 from raft_actors.protocol.application_messages import Attach
 from raft_actors.protocol.entries import encode_genesis
 from raft_actors.protocol.slices import SLICE_REQUEST, SliceRequest, checked
-from raft_actors.storage import wal
+from raft_actors.storage import lost_files
 from raft_actors.storage.files import Files
 from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.wal import FileStorage
@@ -197,7 +197,7 @@ def run_unit(unit: int, steps: int = STEPS_PER_UNIT) -> UnitResult:
     counters: Counter[str] = Counter()
     with ExitStack() as stack:
         stack.enter_context(patch.object(file_check, "CHECK_S", 0.01))
-        stack.enter_context(patch.object(wal, "REWRITE_DELAY_S", 0.002))
+        stack.enter_context(patch.object(lost_files, "REWRITE_DELAY_S", 0.002))
         stack.enter_context(patch.object(manager, "RETRY_MS", (1, 10)))
         logging.disable(logging.WARNING)
         stack.callback(logging.disable, logging.NOTSET)

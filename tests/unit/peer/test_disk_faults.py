@@ -21,7 +21,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.snapshots import manager
 from raft_actors.protocol.batches import join_batches, raw_batch
-from raft_actors.storage import wal
+from raft_actors.storage import lost_files
 from raft_actors.storage.directory import named_os_errors
 from raft_actors.storage.files import Files
 from raft_actors.storage.interface import Reading, Storage
@@ -47,7 +47,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_module, "IO_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(peer_module, "LOCK_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(manager, "RETRY_MS", (1, 2))
-    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0, raising=False)
+    monkeypatch.setattr(lost_files, "REWRITE_DELAY_S", 0)
 
 
 class BadFiles(Files):

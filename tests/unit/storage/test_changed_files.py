@@ -19,7 +19,7 @@ import pytest
 from raft_actors.core.effects import Truncate
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotDamaged, SnapshotFailed, StorageFailed
-from raft_actors.storage import wal
+from raft_actors.storage import lost_files
 from raft_actors.storage.directory import (
     COUNTS,
     read_restorable_mark,
@@ -44,7 +44,7 @@ from tests.support.storage.running_logs import (
 
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0, raising=False)
+    monkeypatch.setattr(lost_files, "REWRITE_DELAY_S", 0)
 
 
 class CopiedDuringSync(FaultyFiles):
@@ -242,7 +242,7 @@ class TestTheWholeDirectory:
         with closing(with_entries(open_log(place), 3)) as storage:
             for file in place.iterdir():
                 file.unlink()
-            monkeypatch.setattr(wal.time, "sleep", lambda _: place.exists() and place.rmdir())
+            monkeypatch.setattr(lost_files.time, "sleep", lambda _: place.exists() and place.rmdir())
             storage.write([append(command(1, 4))])
             assert after_a_crash(place).last.index == 4
 

@@ -59,7 +59,7 @@ class TestFileStorage(StorageContract):
     def crash(self, storage):
         if not storage._closed:
             storage._closed = True
-            storage._close_segment()
+            storage._segment.close()
             storage._directory.close()
 
     def break_disk(self):

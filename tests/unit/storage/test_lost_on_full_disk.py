@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raft_actors.errors import LogDamaged, StorageFailed
-from raft_actors.storage import wal
+from raft_actors.storage import lost_files
 from raft_actors.storage.lost_files import Loss
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import PATH, FaultyFiles, nothing
@@ -25,7 +25,7 @@ CHANGES: dict[str, Callable[[FaultyFiles], object]] = {
 
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0)
+    monkeypatch.setattr(lost_files, "REWRITE_DELAY_S", 0)
 
 
 @pytest.fixture

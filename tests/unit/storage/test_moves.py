@@ -15,7 +15,7 @@ import pytest
 
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import DirectoryLocked, LogDamaged, SnapshotFailed, StorageError
-from raft_actors.storage import wal
+from raft_actors.storage import lost_files
 from raft_actors.storage.inspection import delete_directory, inspect_directory
 from raft_actors.storage.wal import FileStorage
 from tests.support.cluster.world import REPOSITORY
@@ -34,7 +34,7 @@ from tests.support.storage.running_logs import (
 
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal, "REWRITE_DELAY_S", 0)
+    monkeypatch.setattr(lost_files, "REWRITE_DELAY_S", 0)
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_a_directory_that_is_moved_back_before_the_member_acts_stays_in_use(
 ) -> None:
     with running(place) as storage:
         moved = rename(place)
-        monkeypatch.setattr(wal.time, "sleep", lambda _: moved.rename(place))
+        monkeypatch.setattr(lost_files.time, "sleep", lambda _: moved.rename(place))
         storage.write([append(command(1, 6))])
         assert after_a_crash(place).last.index == 6
 
