@@ -24,6 +24,7 @@ from raft_actors.common.checks import WAIT, checked
 from raft_actors.errors import OperationError, Timeout
 from raft_actors.kv.calls import LoopWaiter, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import LeaseEnded
+from raft_actors.kv.protocol import lease_requests, name_requests
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, ContenderRole
 from raft_actors.kv.protocol.names import NameKind
@@ -113,7 +114,7 @@ class _Barrier(WaitQueue):
             failure.__notes__ = [MAY_HAVE_OPENED]
 
     def _position_request(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        return self._requests.confirm(lease_id, self._name)
+        return lease_requests.confirm(lease_id, self._name)
 
     def _notified_name(self, lease_id: int) -> bytes:
         return BARRIER + encode_name(self._name)
@@ -197,7 +198,7 @@ class Barrier(_Barrier):
         Returns:
             Whether the store had a number of parties for this barrier.
         """
-        return self._requests.forget(self._kind, self._name), timeout_s
+        return name_requests.forget(self._kind, self._name), timeout_s
 
 
 class AsyncBarrier(_Barrier):

@@ -38,6 +38,7 @@ from raft_actors.common.checks import WAIT, checked, plain
 from raft_actors.errors import OperationError, ServiceUnavailable
 from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
+from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
 from raft_actors.kv.recipes.handle import NamedHandle, spanned
 
@@ -250,7 +251,7 @@ class _RateLimiter(NamedHandle):
 
     async def _take(self, count: int, timeout_s: float | None) -> None:
         until_s = 0.0 if timeout_s == 0 else self._calls.until_s(timeout_s)
-        self._requests.take(self._name, count, self._declared())  # bad input is rejected before it waits
+        name_requests.take(self._name, count, self._declared())  # bad input is rejected before it waits
         await self._adopt("per_s", self._answer_s(until_s))
         taker = _Taker(plain(count), until_s, self._waiter.mailbox())
         takers = _takers.setdefault((self._calls.store_key, self._name), _Takers(self._known_settings()))
@@ -353,7 +354,7 @@ class _RateLimiter(NamedHandle):
             with contextlib.suppress(OperationError, Late):  # the predecessor's failure says nothing about this call
                 until_s = self._calls.now_s() + self._calls.grace_s
                 return await self._result(taker, self._waiter.result(taker.asking, until_s))
-        request = self._requests.take(self._name, taker.count, self._declared())
+        request = name_requests.take(self._name, taker.count, self._declared())
         taker.asked_s = self._calls.now_s()
         if taker.has_waited:
             taker.asking = self._calls.submit(request, answer_s)
@@ -450,7 +451,7 @@ class RateLimiter(_RateLimiter):
         Returns:
             Whether the store had the limiter.
         """
-        return self._requests.forget(self._kind, self._name), timeout_s
+        return name_requests.forget(self._kind, self._name), timeout_s
 
 
 class AsyncRateLimiter(_RateLimiter):

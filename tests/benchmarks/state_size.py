@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.common.process import freeze_what_lasts
 from raft_actors.kv.config import Limits
-from raft_actors.kv.protocol import commands, results
+from raft_actors.kv.protocol import commands, queue_requests, results
 from raft_actors.kv.protocol.encoded import int_value
 from raft_actors.kv.protocol.names import Declared
 from raft_actors.kv.protocol.queues import ClaimItems, NewItem, encode_claim
@@ -44,7 +44,7 @@ def _keys(first: int, value: Any) -> dict[str, Any]:
 def _delayed_items(first: int) -> StoreRequest[int]:
     """Items with a `key=` and a delay, which each take an index."""
     items = [NewItem(int_value(first), key.encode(), TTL_S * 1000) for key in _keys(first, None)]
-    return REQUESTS.enqueue(enqueue_of(name="jobs")._replace(items=items))
+    return queue_requests.enqueue(REQUESTS.limits, enqueue_of(name="jobs")._replace(items=items))
 
 
 class Kind(NamedTuple):
@@ -58,7 +58,12 @@ KINDS: Final = {
     "small keys": Kind(1, lambda first: REQUESTS.put_many(_keys(first, first))),
     "expiring keys": Kind(1, lambda first: REQUESTS.put_many(_keys(first, first), ttl_s=TTL_S)),
     "10 kB values": Kind(0.03, lambda first: REQUESTS.put_many(_keys(first, bytes(10_000)))),
-    "queue items": Kind(1, lambda first: REQUESTS.enqueue(enqueue_of(*range(first, first + BATCH_COUNT), name="jobs"))),
+    "queue items": Kind(
+        1,
+        lambda first: queue_requests.enqueue(
+            REQUESTS.limits, enqueue_of(*range(first, first + BATCH_COUNT), name="jobs")
+        ),
+    ),
     "delayed items": Kind(0.5, _delayed_items),
 }
 
@@ -106,7 +111,7 @@ def heaviest_entry_s() -> float:
     def enqueue(first: int, delay_ms: int) -> bytes:
         keys = (key for at in range(first, first + count, BATCH_COUNT) for key in _keys(at, None))
         items = [NewItem(int_value(0), key.encode(), delay_ms) for key in keys]
-        return REQUESTS.enqueue(enqueue_of(name="jobs")._replace(items=items)).data
+        return queue_requests.enqueue(REQUESTS.limits, enqueue_of(name="jobs")._replace(items=items)).data
 
     server.apply(enqueue(0, 0))
     server.apply(encode_claim(ClaimItems(b"jobs", Declared({}, False), TTL_S * 1000, count, count), limits=LIMITS))

@@ -15,6 +15,7 @@ import pytest
 import ray
 
 from raft_actors import kv
+from raft_actors.kv.protocol import lease_requests
 from tests.support.cluster.world import FAST, all_running, eventually, kill_process, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -198,7 +199,7 @@ class TestShutdown:
             return lease.remaining_ms
 
         with kv.start(group_name, members=1, data_dir=data_dir) as client:
-            client._calls.wait(client._calls.requests.grant(600, b""), SLOW_S)
+            client._calls.wait(lease_requests.grant(client._calls.requests.limits, 600, b""), SLOW_S)
             granted_ms = remaining_ms(client)
             time.sleep(0.5)
             kv.shutdown(group_name)

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from raft_actors import kv
 from raft_actors.core.entries import Command
 from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol import lease_requests
 from raft_actors.kv.protocol.commands import PAUSE_MS, encode_skip
 from raft_actors.kv.protocol.leases import ContenderRole, Enter
 from raft_actors.kv.protocol.names import Declared
@@ -35,7 +36,9 @@ def entry(name: str, ttl_ms: int = 15_000, holder: bytes = b"", *, waits: bool =
 
 def enter(store: kv.Client, name: str, ttl_ms: int = 15_000, **settings: int) -> WaitPosition:
     """Adds a contender that no thread waits for or renews, like that of a process that has died."""
-    position = store._calls.wait(store._requests.enter(entry(name, ttl_ms, b"", waits=True, **settings)))
+    position = store._calls.wait(
+        lease_requests.enter(store._requests.limits, entry(name, ttl_ms, b"", waits=True, **settings))
+    )
     assert position is not None
     return position
 

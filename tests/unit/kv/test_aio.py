@@ -25,6 +25,7 @@ from raft_actors.kv.calls import GIVEN_BACK
 from raft_actors.kv.client import AsyncClient, Client
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import TypeMismatch, VersionMismatch
+from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.protocol.encoded import Versioned
 from raft_actors.kv.protocol.queues import INLINE_BYTES_MAX
 from raft_actors.kv.server.machine import KVMachine
@@ -273,9 +274,9 @@ def test_a_cancelled_call_does_not_inherit_the_note_of_one_of_its_requests(
     store: Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large item is fetched by a second request, after the claim."""
-    ask = store._requests.claimed
+    ask = queue_requests.claimed
 
-    def hold(_: object, *asked: int) -> Any:
+    def hold(*asked: int) -> Any:
         servers.holding = True
         return ask(*asked)
 
@@ -291,7 +292,7 @@ def test_a_cancelled_call_does_not_inherit_the_note_of_one_of_its_requests(
         servers.release()
 
     store.queue("x").put(bytes(INLINE_BYTES_MAX + 1))
-    monkeypatch.setattr(type(store._requests), "claimed", hold)
+    monkeypatch.setattr(queue_requests, "claimed", hold)
     asyncio.run(main())
 
 

@@ -18,6 +18,7 @@ from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.common.clock import REAL
 from raft_actors.core.types import MemberId
+from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.recipes import lease as leases
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
@@ -174,9 +175,9 @@ def test_a_cancelled_get_puts_its_item_back_first(
     store: kv.Client, servers: SlowServers, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     """The store has removed the item, and the answer to the acknowledgement is on its way."""
-    acknowledge = store._requests.acknowledge
+    acknowledge = queue_requests.acknowledge
 
-    def slow_down(_: object, *arguments: Any) -> Any:
+    def slow_down(*arguments: Any) -> Any:
         servers.is_slow = True
         return acknowledge(*arguments)
 
@@ -188,7 +189,7 @@ def test_a_cancelled_get_puts_its_item_back_first(
 
     store.queue("jobs").put("job")
     with monkeypatch.context() as patched:
-        patched.setattr(type(store._requests), "acknowledge", slow_down)
+        patched.setattr(queue_requests, "acknowledge", slow_down)
         patched.setattr(leases.HeldLease, "_send_end", lambda lease, _: lease.mark_settled())  # no other wait helps
         asyncio.run(main())
         if ending == "exit":

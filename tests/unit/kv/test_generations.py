@@ -21,6 +21,7 @@ from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import end_clients
 from raft_actors.kv import client
+from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.protocol.requests import LeaseToken, Requests
 from raft_actors.kv.recipes import queue_calls
 from raft_actors.kv.server import keyspace, queues
@@ -47,7 +48,8 @@ def reset_store(request: pytest.FixtureRequest, store: kv.Client, servers: Watch
 
 def before_second(monkeypatch: pytest.MonkeyPatch, request: str, action: Callable[[], object]) -> None:
     """Runs the action before the client builds its second request of this kind."""
-    build, built = getattr(Requests, request), []
+    builder = Requests if hasattr(Requests, request) else queue_requests
+    build, built = getattr(builder, request), []
 
     def counted(*given: Any) -> Any:
         built.append(request)
@@ -55,7 +57,7 @@ def before_second(monkeypatch: pytest.MonkeyPatch, request: str, action: Callabl
             action()
         return build(*given)
 
-    monkeypatch.setattr(Requests, request, counted)
+    monkeypatch.setattr(builder, request, counted)
 
 
 class TestACallOfSeveralRequests:

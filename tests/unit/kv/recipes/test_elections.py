@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.protocol import lease_requests
 from raft_actors.kv.recipes import renewal
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.protocol.application_messages import LogFull
@@ -236,7 +237,7 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=2).wait, timeout_s=3 * LONG_S)
             until(lambda: self.confirmed_beside_a_slow_party(servers))
             clocks.pass_time(3, awake=False)
-            store._calls.wait(store._requests.confirm(slow.lease_id, "b"))
+            store._calls.wait(lease_requests.confirm(slow.lease_id, "b"))
             assert waiting.result(LONG_S) == 1
 
     def test_a_party_that_waits_for_a_slow_one_stays_counted(
@@ -247,7 +248,7 @@ class TestABarrier:
             waiting = threads.submit(store.barrier("x", parties=2).wait, timeout_s=3 * LONG_S)
             until(lambda: self.confirmed_beside_a_slow_party(servers))
             clocks.pass_time(3)
-            assert store._calls.wait(store._requests.confirm(slow.lease_id, "b")).holds
+            assert store._calls.wait(lease_requests.confirm(slow.lease_id, "b")).holds
             assert waiting.result(LONG_S) == 1
 
     @pytest.mark.long
@@ -269,7 +270,7 @@ class TestABarrier:
             checks: list[object] = []
             monkeypatch.setattr(kv.types.Barrier, "_report", lambda *_: checks.append(None))
             until(lambda: len(checks) > 1 or waiting.done())  # it has consulted the clock in between
-            passed = store._calls.wait(store._requests.confirm(other.lease_id, "b"))
+            passed = store._calls.wait(lease_requests.confirm(other.lease_id, "b"))
             assert passed.holds
             servers.silence()
             assert waiting.result(LONG_S).number == passed.cohort

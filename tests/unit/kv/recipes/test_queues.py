@@ -24,6 +24,7 @@ from raft_actors import kv
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind
 from raft_actors.client.sender import GroupClient
+from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.queues import Purge
 from raft_actors.kv.recipes import renewal
@@ -137,7 +138,7 @@ class TestClaims:
         def reject(*_: object) -> None:
             raise kv.NoQuorum("nothing was sent")
 
-        monkeypatch.setattr(type(store._requests), "acknowledge", reject)
+        monkeypatch.setattr(queue_requests, "acknowledge", reject)
         item = jobs.claim()
         assert item is not None
         with pytest.raises(kv.NoQuorum):
@@ -336,16 +337,16 @@ class TestMethodsOfRaysQueue:
         assert items.get(timeout=LONG_S) == "a"
 
     def test_clear_ends_despite_concurrent_puts(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        items, purge = store.queue("x"), store._requests.purge
+        items, purge = store.queue("x"), queue_requests.purge
         items.put_nowait_batch(range(5))
 
-        def purge_beside_a_producer(_: object, step: Purge) -> Any:
+        def purge_beside_a_producer(step: Purge) -> Any:
             if step.first:
                 items.put_nowait_batch(["new"] * 3)
             return purge(step)
 
         monkeypatch.setattr("raft_actors.kv.server.queues.PURGED_MAX", 2)
-        monkeypatch.setattr(type(store._requests), "purge", purge_beside_a_producer)
+        monkeypatch.setattr(queue_requests, "purge", purge_beside_a_producer)
         assert items.clear() == 5
         assert items.get_nowait_batch(6) == ["new"] * 6
 
@@ -442,14 +443,14 @@ class TestMethodsOfRaysQueue:
         def ring(*_: object) -> None:
             raise TooLate
 
-        def hold(_: object, *arguments: Any) -> Any:
+        def hold(*arguments: Any) -> Any:
             servers.holding = True
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             return acknowledge(*arguments)
 
-        items, acknowledge = store.queue("x"), store._requests.acknowledge
+        items, acknowledge = store.queue("x"), queue_requests.acknowledge
         items.put("a")
-        monkeypatch.setattr(type(store._requests), "acknowledge", hold)
+        monkeypatch.setattr(queue_requests, "acknowledge", hold)
         before = signal.signal(signal.SIGALRM, ring)
         try:
             with pytest.raises(TooLate):
@@ -469,14 +470,14 @@ class TestMethodsOfRaysQueue:
 
         async def main() -> None:
             items = store.aio.queue("x")
-            acknowledge = store._requests.acknowledge
+            acknowledge = queue_requests.acknowledge
 
-            def hold(_: object, *arguments: Any) -> Any:
+            def hold(*arguments: Any) -> Any:
                 servers.holding = True
                 return acknowledge(*arguments)
 
             with monkeypatch.context() as patch:
-                patch.setattr(type(store._requests), "acknowledge", hold)
+                patch.setattr(queue_requests, "acknowledge", hold)
                 getting = asyncio.create_task(items.get() if count == 1 else items.get_nowait_batch(count))
                 while servers._held.empty() and not getting.done():
                     await asyncio.sleep(0.001)

@@ -25,6 +25,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol import lease_requests
 from raft_actors.kv.protocol import watch as watch_messages
 from raft_actors.kv.protocol.commands import encode_append, encode_get, encode_put, encode_skip
 from raft_actors.kv.protocol.requests import Requests
@@ -86,7 +87,7 @@ class TestChanges:
             assert next_changes(changes, 1) == [("a", "deleted", None)]
 
     def test_a_key_of_an_expired_lease_is_reported_as_expired(self, store: kv.Client, servers: WatchedServers) -> None:
-        request = store._requests.grant(15, b"")
+        request = lease_requests.grant(store._requests.limits, 15, b"")
         store.put("a", 1, lease=kv.types.LeaseToken("test", store._calls.wait(request)))
         with store.watch() as changes:
             assert next_changes(changes, 1) == [("a", "put", 1)]

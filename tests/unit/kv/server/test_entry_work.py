@@ -10,12 +10,11 @@ from collections.abc import Callable
 
 import pytest
 
-from raft_actors.kv.config import Limits
+from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, encode_put
 from raft_actors.kv.protocol.leases import encode_fenced
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import RESERVATIONS_MAX, Release
-from raft_actors.kv.protocol.requests import Requests
 from raft_actors.kv.protocol.results import decode_version
 from tests.support import error_cases
 from tests.support.kv.queues import QueueStore
@@ -102,6 +101,5 @@ def test_a_read_at_a_point_costs_the_same_however_often_its_key_has_changed() ->
 
 
 def test_a_change_of_settings_counts_the_reservations_that_it_may_give() -> None:
-    requests = Requests(group="g", allow_pickle=False, limits=Limits())
-    changes = requests.configure(NameKind.QUEUE, "q", {"maxsize": 0}), requests.forget(NameKind.QUEUE, "q")
+    changes = name_requests.configure(NameKind.QUEUE, "q", {"maxsize": 0}), name_requests.forget(NameKind.QUEUE, "q")
     assert all(RESERVATIONS_MAX <= request.count <= CALL_KEYS_MAX for request in changes)
