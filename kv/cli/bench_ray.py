@@ -30,8 +30,8 @@ from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.kv.cli.options import Common, say
 from raft_actors.kv.cli.progress import unlogged
 from raft_actors.network.actors import find_actor
+from raft_actors.network.local_ray_internals import reports_hidden
 from raft_actors.network.names import recorder_name
-from raft_actors.network.ray_internals import reports_hidden
 from raft_actors.recording.schema import COMMAND
 
 

@@ -20,8 +20,8 @@ from raft_actors.cluster.nodes import pin_to_address
 from raft_actors.kv.cli.demo_steps import STALL_S, results_of
 from raft_actors.network.actors import IN_NO_GROUP, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.network.local_ray_internals import reports_hidden
 from raft_actors.network.priority import with_priority
-from raft_actors.network.ray_internals import reports_hidden
 
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
 RETRY_REPORT: Final = re.compile(r"Task (\S+) failed\. There are \w+ retries remaining")

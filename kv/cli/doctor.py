@@ -55,6 +55,7 @@ from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.plugins import Plugin, plugins
 from raft_actors.kv.cli.ray_connection import home_folder, sends_token, token_source
 from raft_actors.kv.lifecycle import runs_own_class
+from raft_actors.network import cli_internals, local_ray_internals, serve_internals  # noqa: F401 - extend ABILITIES
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command, shell_words
 from raft_actors.network.ray_internals import ABILITIES

@@ -25,7 +25,7 @@ from ray.exceptions import AuthenticationError, RayError
 
 from raft_actors.common.system import require_supported_system
 from raft_actors.errors import HeadUnreachable
-from raft_actors.network import ray_internals
+from raft_actors.network import cli_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import SILENCE_S_MIN
 from raft_actors.network.names import NAMESPACE, shell_words
@@ -67,7 +67,7 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
             label = f"{head_address!r} (on this machine)"
         _require_grpc(head_address, label, probe_s)
         _require_access(head_address, label, probe_s, init_sends_token=requested == "auto")
-    ray_internals.hide_token_hints()
+    cli_internals.hide_token_hints()
     try:
         ray.init(address=requested, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
@@ -87,11 +87,11 @@ def create_token_quietly() -> None:
 
     Raises `NoRay` if the token cannot be saved.
     """
-    if ray_internals.TOKEN_SETUP.find() is None:  # looked up here, so that a warning about it is not silenced below
+    if cli_internals.TOKEN_SETUP.find() is None:  # looked up here, so that a warning about it is not silenced below
         return
     try:
         with _ray_is_silent():
-            ray_internals.create_token_if_needed()
+            cli_internals.create_token_if_needed()
     except (OSError, RuntimeError) as failure:
         raise NoRay(
             f"Ray cannot save its authentication token ({_cause(failure)}). Set $HOME to a writable directory."
@@ -117,7 +117,7 @@ def sends_token(environment: Mapping[str, str]) -> bool:
     """Whether Ray sends a token from here. Without $RAY_AUTH_MODE, Ray's version decides: yes since 2.61."""
     if mode := environment.get("RAY_AUTH_MODE"):
         return mode.lower() == "token"
-    return ray_internals.is_token_mode()
+    return cli_internals.is_token_mode()
 
 
 # -- probes before ray.init ------------------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ def _on_this_machine(probe_s: float) -> str | None:
     Raises `NoRay` if no Ray runs, even if an earlier Ray left its address behind.
     """
     try:
-        if (found := ray_internals.local_cluster_address()) is None:
+        if (found := cli_internals.local_cluster_address()) is None:
             return None
     except (OSError, ValueError) as failure:
         raise NoRay(f"No Ray cluster is running on this machine. {START_ONE}.") from failure
@@ -190,11 +190,11 @@ def _require_access(address: str, label: str, probe_s: float, *, init_sends_toke
             "Ray's token authentication is enabled, but there is no token on this machine. Copy ~/.ray/auth_token "
             "from the cluster's head node, or run `export RAY_AUTH_MODE=disabled` if the cluster uses no token."
         )
-    if ray_internals.HEAD_PROBE.find() is None:  # this release of Ray lacks the internal call that the probe uses
+    if cli_internals.HEAD_PROBE.find() is None:  # this release of Ray lacks the internal call that the probe uses
         return
     try:
         with _ray_is_silent():
-            nodes = ray_internals.node_addresses(address, probe_s)
+            nodes = cli_internals.node_addresses(address, probe_s)
     except AuthenticationError as rejection:
         if init_sends_token and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
             return  # the probe sent no token, but `ray.init` will send the one in `source`

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.network import ray_internals
+from raft_actors.network import local_ray_internals
 from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE, wanted_niceness
 
 PROCESS_START_S: Final = 300
@@ -33,6 +33,6 @@ def local_ray(**options: Any) -> Iterator[None]:
             os.environ[name] = variables[name]
             stack.callback(os.environ.pop, name, None)
         stack.callback(ray.shutdown)
-        with ray_internals.outside_the_job(), ray_internals.preassigned_agent_ports():
+        with local_ray_internals.outside_the_job(), local_ray_internals.preassigned_agent_ports():
             ray.init(address="local", include_dashboard=False, **options)
         yield

@@ -18,7 +18,7 @@ import threading
 from collections.abc import Awaitable, Iterable
 from typing import Any
 
-from raft_actors.network.ray_internals import is_task_consumer
+from raft_actors.network.serve_internals import is_task_consumer
 from raft_actors.serve.consumer import Consumer
 from raft_actors.serve.handlers import Handler
 

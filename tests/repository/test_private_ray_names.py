@@ -1,4 +1,4 @@
-"""Only three files use Ray's private names, and they do not import them at their top."""
+"""Only a few files use Ray's private names, and they do not import them at their top."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.support.repository.sources import Source, Sources, parse
 
 HOMES = (
-    "raft_actors/network/ray_internals.py",
+    *(f"raft_actors/network/{part}_internals.py" for part in ("ray", "cli", "local_ray", "serve")),
     "kv/durable_actors/process/actor_internals.py",
     "raft_actors/simulation/ray_calls/internals.py",
 )

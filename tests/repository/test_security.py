@@ -224,5 +224,5 @@ def test_only_ray_connects_the_nodes() -> None:
     texts |= {file: simulated.sub("", texts[file]) for file in (root / "raft_actors" / "simulation").rglob("*.py")}
     assert {file.name for file, text in texts.items() if network.search(text)} == {
         "ray_connection.py",
-        "ray_internals.py",
+        "local_ray_internals.py",
     }

@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.kv.durable_actors.survival.probe import ask_monitor, attach_probe, monitor_of_job
 from raft_actors.kv.durable_actors.survival.values import outline
 from raft_actors.kv.durable_actors.wrapping.wrappers import instance_of
-from raft_actors.network import ray_internals
+from raft_actors.network import local_ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context
 from raft_actors.network.head import ask_head
 
@@ -85,7 +85,7 @@ def main(folder: str) -> None:
     order: RunOrder = pickle.loads(Path(folder, "order").read_bytes())
     threading.Thread(target=_exit_with_the_test, args=(folder,), daemon=True).start()
     try:
-        with ray_internals.reports_hidden(lambda report: CRASH_REPORT.search(report) is not None):
+        with local_ray_internals.reports_hidden(lambda report: CRASH_REPORT.search(report) is not None):
             ending = _dumps(_run(order))
     except Exception:
         ending = _dumps(ScenarioEnding("raised", trace=traceback.format_exc()))

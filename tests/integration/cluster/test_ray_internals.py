@@ -25,6 +25,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.kv.cli import demo_kills, doctor, ray_connection
 from raft_actors.kv.durable_actors.process import actor_internals
+from raft_actors.network import cli_internals, local_ray_internals, serve_internals
 from raft_actors.network import ray_internals as internals
 from raft_actors.network.actors import connection, find_actor, result_of
 from raft_actors.network.names import keeper_name, peer_name
@@ -105,7 +106,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.IMPLICIT_RESOURCES: lambda: nodes.group_resource(STORE),
     internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
     internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),
-    internals.AGENT_PORTS: lambda: enter(internals.preassigned_agent_ports()),
+    local_ray_internals.AGENT_PORTS: lambda: enter(local_ray_internals.preassigned_agent_ports()),
     internals.HEAD_STORAGE: lambda: kv.start(STORE),
     internals.HEAD_DELETION: lambda: internals.delete_from_head("no such key"),
     internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
@@ -132,13 +133,13 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     actor_internals.ATTEMPTS: actor_internals.attempt_number,
     actor_internals.OWN_ACTOR: lambda: actor_internals.is_own_actor(object()),
     actor_internals.DEPLOYMENT_ACTORS: lambda: actor_internals.is_deployment_actor("an actor"),
-    internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
+    serve_internals.TASK_CONSUMERS: lambda: serve_internals.is_task_consumer(object()),
     actor_internals.CRASH_TESTS: lambda: actor_internals.job_with_import_path([]),
-    internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
-    internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
-    internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
-    internals.TOKEN_SETUP: ray_connection.create_token_quietly,
-    internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
+    cli_internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
+    cli_internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
+    cli_internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
+    cli_internals.TOKEN_SETUP: ray_connection.create_token_quietly,
+    local_ray_internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
     simulation_internals.SIMULATED_CALLS: call_ray_in_a_task,
 }
 """For each ability, a call that needs the ability."""
@@ -197,7 +198,11 @@ def test_a_local_rays_node_knows_all_ports_of_its_agents_before_they_start(tmp_p
     def start_raylet(node_id: str, session_dir: str, **ports: int) -> list[int]:
         return [*ports.values(), wait_for_persisted_port(session_dir, node_id, DASHBOARD_AGENT_LISTEN_PORT_NAME, 1000)]
 
-    with mock.patch.object(services, "start_raylet", start_raylet), removed(), internals.preassigned_agent_ports():
+    with (
+        mock.patch.object(services, "start_raylet", start_raylet),
+        removed(),
+        local_ray_internals.preassigned_agent_ports(),
+    ):
         ports = services.start_raylet(ray.NodeID.from_random().hex(), str(tmp_path), metrics_agent_port=0)
     assert len(ports) == 4
     assert 0 not in ports

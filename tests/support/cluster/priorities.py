@@ -16,7 +16,7 @@ import ray
 from ray._private.state import actors
 
 from raft_actors import faults, kv
-from raft_actors.network.ray_internals import preassigned_agent_ports
+from raft_actors.network.local_ray_internals import preassigned_agent_ports
 from tests.support.cluster.world import PATIENCE_S
 
 

@@ -24,7 +24,7 @@ from raft_actors.kv.cli.doctor import (
     security_risks,
     security_rows,
 )
-from raft_actors.network import ray_internals
+from raft_actors.network import cli_internals
 from raft_actors.network.names import peer_name
 from tests.support.cluster.metrics import answers
 
@@ -185,7 +185,7 @@ class TestSecurity:
     def test_ray_2_61_sends_a_token_unless_it_is_told_not_to(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
-        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: True)
+        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: True)
         assert "not set: a token is sent" in repr(security_rows({}, tmp_path))
         assert security_risks({}, tmp_path) == []
         assert "can run code" in security_risks({"RAY_AUTH_MODE": "disabled"}, tmp_path)[0]
@@ -193,7 +193,7 @@ class TestSecurity:
     def test_the_risks_of_running_without_token_and_tls_are_explained(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
-        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: False)
+        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: False)
         said = repr(security_rows({}, tmp_path))
         assert "can run code" in security_risks({}, tmp_path)[0]
         unsent = {"RAY_AUTH_TOKEN": "sesame"}

@@ -18,7 +18,7 @@ from ray.exceptions import AuthenticationError, RaySystemError
 
 from raft_actors.kv.cli import ray_connection
 from raft_actors.kv.cli.ray_connection import FRAME_HEADER_BYTES, NoRay, connect_to_ray, token_source
-from raft_actors.network import ray_internals
+from raft_actors.network import cli_internals
 
 pytestmark = pytest.mark.quick
 
@@ -33,7 +33,7 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(ray_connection, "PROBE_S", 0.2)
-    monkeypatch.setattr(ray_internals, "is_token_mode", lambda: False)
+    monkeypatch.setattr(cli_internals, "is_token_mode", lambda: False)
     monkeypatch.setattr(ray_connection.ray, "init", lambda **_: pytest.fail("Ray would try for a minute"))
 
 
@@ -79,7 +79,7 @@ def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
             raise answer
         return answer
 
-    monkeypatch.setattr(ray_internals, "node_addresses", client)
+    monkeypatch.setattr(cli_internals, "node_addresses", client)
 
 
 class TestWhatListens:
@@ -105,7 +105,7 @@ class TestWhatListens:
         assert "`unset RAY_ADDRESS`" in rejection("auto")
 
     def test_a_stale_local_address_means_that_no_cluster_runs(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: "127.0.0.1:1")
+        monkeypatch.setattr(cli_internals, "local_cluster_address", lambda: "127.0.0.1:1")
         assert rejection("auto").startswith("No Ray cluster is running on this machine")
 
 
@@ -136,9 +136,9 @@ class TestTokens:
     def test_a_missing_token_is_reported_without_calling_ray(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(ray_internals, "node_addresses", lambda *_: pytest.fail("asked"))
+        monkeypatch.setattr(cli_internals, "node_addresses", lambda *_: pytest.fail("asked"))
         with monkeypatch.context() as newer:  # Ray 2.61 sends one unless it is told not to
-            newer.setattr(ray_internals, "is_token_mode", lambda: True)
+            newer.setattr(cli_internals, "is_token_mode", lambda: True)
             assert "there is no token" in rejection(listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_MODE", "token")
         assert "there is no token" in rejection(listener(GREETING))
@@ -146,8 +146,8 @@ class TestTokens:
     def test_a_rejected_automatic_token_gets_both_possible_remedies(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: True)
-        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: listener(GREETING))
+        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: True)
+        monkeypatch.setattr(cli_internals, "local_cluster_address", lambda: listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
         for address in ("auto", listener(GREETING)):
@@ -160,7 +160,7 @@ class TestTokens:
     ) -> None:
         joined: list[str] = []
         monkeypatch.setattr(ray_connection.ray, "init", lambda address, **_: joined.append(address))
-        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: listener(GREETING))
+        monkeypatch.setattr(cli_internals, "local_cluster_address", lambda: listener(GREETING))
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
         assert "(on this machine) requires a token. Copy" in rejection("auto"), "as for another user's cluster"
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")

@@ -1,0 +1,67 @@
+"""The private names of Ray with which `raft-kv` finds a cluster, probes its head, and handles its token.
+
+ray_internals.py explains an `Ability`.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raft_actors.network.ray_internals import Ability, field_names
+
+LOCAL_ADDRESS: Final = Ability(
+    "ray._private.services:canonicalize_bootstrap_address",
+    loss="raft-kv is slow to report that the Ray cluster on this machine is down",
+)
+
+
+def local_cluster_address() -> str | None:
+    """Returns the address that "auto" stands for, or None if the ability is lost. Raises `OSError` or `ValueError` if
+    no cluster was started on this machine."""
+    return None if (found := LOCAL_ADDRESS.find()) is None else str(found[0]("auto"))
+
+
+HEAD_PROBE: Final = Ability(
+    "ray._raylet:GcsClient",
+    "ray._raylet:InnerGcsClient.get_all_node_info",
+    *field_names("GcsNodeInfo", "node_manager_address"),
+    loss="raft-kv is slow to report a wrong token, or that this machine is not a node",
+)
+
+
+def node_addresses(head_address: str, timeout_s: float) -> list[str]:
+    """Asks a head for its nodes without `ray.init`. Raises `RayError`."""
+    client, *_ = HEAD_PROBE.require()
+    nodes = client(address=head_address).get_all_node_info(timeout=timeout_s)
+    return [node.node_manager_address for node in nodes.values()]
+
+
+TOKEN_MODE: Final = Ability(
+    "ray._raylet:get_authentication_mode",
+    "ray._raylet:AuthenticationMode.TOKEN",
+    loss="raft-kv assumes that Ray sends no token unless RAY_AUTH_MODE is set",
+)
+
+
+def is_token_mode() -> bool:
+    if (found := TOKEN_MODE.find()) is None:
+        return False
+    current_mode, token_mode = found
+    return bool(current_mode() == token_mode)
+
+
+TOKEN_SETUP: Final = Ability(
+    "ray._private.authentication.authentication_token_setup:ensure_token_if_auth_enabled",
+    loss="Ray's messages about tokens may appear in the output of raft-kv",
+)
+
+
+def create_token_if_needed() -> None:
+    (ensure_token,) = TOKEN_SETUP.require()
+    ensure_token(create_token_if_missing=True)
+
+
+def hide_token_hints() -> None:
+    """Keeps `ray.init` from suggesting that tokens be disabled."""
+    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
