@@ -47,6 +47,7 @@ from raft_actors.cluster.caller.status import (
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey_from_job
 from raft_actors.cluster.open_run import recording_problem
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.preflight import require_calls
 from raft_actors.common.system import sync_data, system_risk
 from raft_actors.config import MIB
@@ -127,7 +128,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     """Runs all checks once, within `timeout_s`. If the group is not running, the checks of its members are skipped."""
     added = plugins()  # first, because importing them takes time, and adds their abilities to `ABILITIES`
     step_s = STEP_SHARE * timeout_s
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     found = Findings(
         group=group,
         security=security_rows(os.environ, home_folder()),
@@ -141,8 +142,8 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     if found.runs and found.knows_data_dir:  # a silent keeper is not waited for again
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
     _examine_plugins(found, added, step_s)
-    reports = survey_from_job(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
-    _examine_nodes(found, reports, _left_s(deadline_s))
+    reports = survey_from_job(live_nodes(), found.data_dir, group, SURVEY_SHARE * limit.left_s)
+    _examine_nodes(found, reports, limit.left_s)
     found.data = [
         {
             "member": int(each.member_id),
@@ -160,10 +161,6 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
         _add_member_problems(found, reports)
         found.problems.extend(filter(None, [recording_problem(group)]))
     return found
-
-
-def _left_s(deadline_s: float) -> float:
-    return max(0.0, deadline_s - time.monotonic())
 
 
 def _examine_ray(found: Findings) -> None:
@@ -198,10 +195,10 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
 
 
 def _examine_plugins(found: Findings, added: Sequence[Plugin], timeout_s: float) -> None:
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     has_keys = not found.has_own_class and any(row["role"] == "leader" for row in found.members)
     for plugin in added:
-        problems, risks = plugin.examine(found.group, has_keys, _left_s(deadline_s))
+        problems, risks = plugin.examine(found.group, has_keys, limit.left_s)
         found.problems += problems
         found.risks += risks
 
@@ -445,16 +442,16 @@ def _probe_members(group: str, members: Sequence[MemberStatus], timeout_s: float
 def _round_trip_ms(actor: Any, method: str, timeout_s: float) -> float | None:
     """Returns the median round-trip time of a few calls to an actor that has just reported its status; None if a call
     fails. A call that is still pending after `timeout_s` is the last one, and is measured until then."""
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     times: list[float] = []
 
     def call() -> None:
         with suppress(GetTimeoutError):
-            get(getattr(actor, method).remote(), _left_s(deadline_s))
+            get(getattr(actor, method).remote(), limit.left_s)
 
     try:
         times.append(_ms(call))
-        while len(times) < CALL_COUNT and _left_s(deadline_s) > CALL_PAUSE_S:
+        while len(times) < CALL_COUNT and limit.left_s > CALL_PAUSE_S:
             time.sleep(CALL_PAUSE_S)
             times.append(_ms(call))
     except RayError:

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from raft_actors.client.timeouts import UseDefault, finite_s, limit_or_default_s
+from raft_actors.common.clock import TimeLimit
 
 START_TIMEOUT_S: Final = 60.0
 
@@ -32,7 +33,7 @@ def total_limit_s(timeout_s: float | UseDefault | None) -> float:
     return limit_or_default_s(timeout_s, math.inf)
 
 
-class Deadline:
+class Deadline(TimeLimit):
     """The time at which a call gives up, on the monotonic clock.
 
     The keeper reports time that does not count towards the timeout (`StartProgress.excused_s`). The deadline is
@@ -44,7 +45,7 @@ class Deadline:
         self.timeout_s = limit_or_default_s(timeout_s, default_s or START_TIMEOUT_S)
         self.is_default = isinstance(timeout_s, UseDefault)
         """Whether the caller gave no timeout."""
-        self.at_s = time.monotonic() + self.timeout_s
+        super().__init__(self.timeout_s, time.monotonic)
         self._excused_s: float | None = None
         """The total that `excuse` received last; None before its first call."""
         self._highest: dict[Hashable, float] = {}
@@ -98,8 +99,9 @@ class Deadline:
     @property
     def left_s(self) -> float:
         """Finite even without a timeout, because Ray's waits reject infinity."""
-        return finite_s(max(0.0, self.at_s - time.monotonic()))
+        return finite_s(super().left_s)
 
     @property
     def has_passed(self) -> bool:
+        """Progress at the very moment of the deadline is still in time."""
         return time.monotonic() > self.at_s

@@ -34,6 +34,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import finite_s
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout, UnsupportedEnvironment
 from raft_actors.network import ray_internals
@@ -165,8 +166,8 @@ def _answers_or_cancel(refs: Mapping[str, Any], timeout_s: float) -> dict[str, l
 
 def _all_complete(refs: Mapping[str, Any], timeout_s: float) -> bool:
     """Whether every node answers in time that it lacks nothing. Stops waiting at the first node that does not."""
-    deadline_s = time.monotonic() + timeout_s
-    if all(answer_of(ref, max(0.0, deadline_s - time.monotonic())) == [] for ref in refs.values()):
+    limit = TimeLimit(timeout_s)
+    if all(answer_of(ref, limit.left_s) == [] for ref in refs.values()):
         return True
     for ref in refs.values():
         ray.cancel(ref)
@@ -180,13 +181,13 @@ def _missing(
 
     The first answer may take all of `timeout_s`, because Ray may have to install a runtime environment.
     """
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     refs = _inspect(packages, node_ids, runtime_env)
     # Wait for the first answer. The other nodes then get at most `STRAGGLERS_S`.
     for slice_s in slices(timeout_s) if refs else ():
         if ray.wait(list(refs.values()), timeout=slice_s)[0]:
             break
-    answers = _answers_or_cancel(refs, min(STRAGGLERS_S, max(0.0, deadline_s - time.monotonic())))
+    answers = _answers_or_cancel(refs, min(STRAGGLERS_S, limit.left_s))
     return [package for package in packages if any(package.name in each for each in answers.values())], list(answers)
 
 

@@ -1,7 +1,8 @@
 """The machine's clocks, and the interfaces through which tests and the simulator pass in their own.
 
 A member needs only the time, from a `Clock`. A client also waits and starts threads, so it has a `ClientRuntime`.
-Leases are timed by a second clock, which keeps running while the machine is suspended.
+Leases are timed by a second clock, which keeps running while the machine is suspended. A `TimeLimit` is a
+deadline on any clock.
 
 Threads that wait for each other with a timeout use a `Wakeup` or a `TimedQueue`. A `queue.SimpleQueue` does not suit
 them: in Python 3.11, its `get` can wait far beyond its timeout.
@@ -21,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeAlias, TypeVar
 
 from raft_actors.common.system import clock_that_counts_sleep
 from raft_actors.errors import UnsupportedEnvironment
@@ -68,6 +69,36 @@ class MonotonicClock:
     """The machine's monotonic clock."""
 
     now_ms = staticmethod(monotonic_ms)
+
+
+class TimeLimit:
+    """The deadline that the steps of one call share."""
+
+    def __init__(self, timeout_s: float, now_s: Callable[[], float] | None = None) -> None:
+        """The deadline is `timeout_s` seconds from now. `now_s` is the clock; by default the monotonic one."""
+        self._now_s = now_s or time.monotonic
+        self.at_s = self._now_s() + timeout_s
+
+    @classmethod
+    def ending_at(cls, at_s: float) -> Self:
+        """`at_s` is a time on the monotonic clock."""
+        limit = cls(0)
+        limit.at_s = at_s
+        return limit
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the deadline; 0 once it has passed."""
+        return max(0.0, self.at_s - self._now_s())
+
+    @property
+    def next_timeout_s(self) -> float:
+        """Like `left_s`, but at least a millisecond, for a call whose timeout must be positive."""
+        return max(0.001, self.left_s)
+
+    @property
+    def has_passed(self) -> bool:
+        return self._now_s() >= self.at_s
 
 
 # -- waits between threads --------------------------------------------------------------------------------------------

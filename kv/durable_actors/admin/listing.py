@@ -20,13 +20,13 @@ has written (collection_keys.py).
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
 from raft_actors.kv import USE_DEFAULT, Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key
@@ -163,13 +163,13 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
     return sorted([*collections, *actors], key=lambda state: state.key)
 
 
-def listed_actors(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedActor]:
-    """Yields the actors in the order of their keys, and entities only if the prefix names their collection. `until_s`:
-    a deadline by `time.monotonic`, for all pages."""
+def listed_actors(store: Client, prefix: str = "", until: TimeLimit | None = None) -> Iterator[ListedActor]:
+    """Yields the actors in the order of their keys, and entities only if the prefix names their collection. `until`:
+    the deadline for all pages."""
     has_entities = checked_key(prefix).startswith(ENTITIES) and "/" in prefix.removeprefix(ENTITIES)
     prefix = MANIFESTS + prefix
     after = None
-    while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=_left_s(until_s)):
+    while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=_timeout_s(until)):
         *_, after = manifests  # the next page begins after this page's last key
         # A store may have millions of entities. If the page ends among them, jump past them all.
         if not has_entities and after.startswith(MANIFESTS + ENTITIES):
@@ -178,18 +178,18 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
         if not has_entities:
             state_keys = [key for key in state_keys if not key.startswith(ENTITIES)]
         if state_keys:
-            yield from _read_small_keys(store, state_keys, manifests, until_s)
+            yield from _read_small_keys(store, state_keys, manifests, until)
 
 
 def _read_small_keys(
-    store: Client, state_keys: list[str], manifests: Mapping[str, object], until_s: float | None
+    store: Client, state_keys: list[str], manifests: Mapping[str, object], until: TimeLimit | None
 ) -> Iterator[ListedActor]:
     """Reads the head keys and the notes of one page of actors, with one call of the store."""
     page = {key: ActorKeys(key) for key in state_keys}
     names = []
     for keys in page.values():
         names += [keys.head, keys.notes]
-    found = store.get_many(names, timeout_s=_left_s(until_s))
+    found = store.get_many(names, timeout_s=_timeout_s(until))
     for key, keys in page.items():
         # `get_many` returns no versions, and the listing needs none.
         head = ActorHead.decode(Versioned(found[keys.head], version=0)) if keys.head in found else None
@@ -198,8 +198,8 @@ def _read_small_keys(
         yield ListedActor(key, keys, manifests[keys.manifest], head, notes)
 
 
-def _left_s(until_s: float | None) -> float | UseDefault:
-    return USE_DEFAULT if until_s is None else max(until_s - time.monotonic(), 1e-6)
+def _timeout_s(until: TimeLimit | None) -> float | UseDefault:
+    return USE_DEFAULT if until is None else until.next_timeout_s
 
 
 def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
@@ -294,17 +294,19 @@ def _attribute_names(manifest: ActorManifest, prefix: str, found: Mapping[str, o
 # -- collections of entities ------------------------------------------------------------------------------------------
 
 
-def listed_collections(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedCollection]:
-    """Yields the collections whose keys begin with the prefix. `until_s`: as for `listed_actors`."""
+def listed_collections(store: Client, prefix: str = "", until: TimeLimit | None = None) -> Iterator[ListedCollection]:
+    """Yields the collections whose keys begin with the prefix. `until`: as for `listed_actors`."""
     # A prefix such as "" or ".ent" matches all collections, and ".entities/ch" those whose names begin with "ch".
     if ENTITIES.startswith(checked_key(prefix)) or prefix.startswith(ENTITIES):
-        for key, plan in store.scan(PLANS + prefix[len(ENTITIES) :], timeout_s=_left_s(until_s)).items():
-            yield _read_collection(store, key.removeprefix(PLANS), CollectionPlan.decode(plan), until_s)
+        for key, plan in store.scan(PLANS + prefix[len(ENTITIES) :], timeout_s=_timeout_s(until)).items():
+            yield _read_collection(store, key.removeprefix(PLANS), CollectionPlan.decode(plan), until)
 
 
-def _read_host_statuses(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> dict[int, HostStatus]:
+def _read_host_statuses(
+    store: Client, name: str, plan: CollectionPlan, until: TimeLimit | None
+) -> dict[int, HostStatus]:
     """Returns what the plan's hosts have reported, by each host's index."""
-    stored = store.scan(status_prefix(name), timeout_s=_left_s(until_s))
+    stored = store.scan(status_prefix(name), timeout_s=_timeout_s(until))
     statuses = {}
     for index in range(plan.hosts):
         status = HostStatus.decode(stored.get(f"{status_prefix(name)}{index}"))
@@ -314,9 +316,9 @@ def _read_host_statuses(store: Client, name: str, plan: CollectionPlan, until_s:
     return statuses
 
 
-def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: float | None) -> ListedCollection:
+def _read_collection(store: Client, name: str, plan: CollectionPlan, until: TimeLimit | None) -> ListedCollection:
     """Combines what the hosts have written to the store with what Ray says of their actors."""
-    hosts = _read_host_statuses(store, name, plan, until_s)
+    hosts = _read_host_statuses(store, name, plan, until)
     rows = _ask_ray(store.group, (host.actor for host in hosts.values()))
     statuses = {index: _status_of(host.actor, rows) for index, host in hosts.items()}
     reporting = {index: host for index, host in hosts.items() if statuses[index] != "dead"}
@@ -325,7 +327,7 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
     # A running host reports its own overdue messages. Those of dead hosts, or of a stopped collection, which has no
     # hosts, are counted here from the stored messages.
     if dead or not plan.hosts:
-        for entity_id in _overdue_targets(store, name, until_s):
+        for entity_id in _overdue_targets(store, name, until):
             if not plan.hosts or plan.host_of(entity_id) not in reporting:
                 overdue += 1
     # The collection has the status of its worst host. A host that has just started has no status yet.
@@ -337,12 +339,12 @@ def _read_collection(store: Client, name: str, plan: CollectionPlan, until_s: fl
     )
 
 
-def _overdue_targets(store: Client, name: str, until_s: float | None) -> Iterator[str]:
+def _overdue_targets(store: Client, name: str, until: TimeLimit | None) -> Iterator[str]:
     """Yields the target entity's id for each overdue message. Reads only the collection's first `KEYS_AT_ONCE`
     messages, so that a large backlog does not delay the listing."""
     prefix = state_prefix(name)
     overdue_ms = time_of_day_ms(store) - OVERDUE_MS
-    messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_left_s(until_s))
+    messages = store.scan_iter(messages_prefix(prefix), limit=KEYS_AT_ONCE, timeout_s=_timeout_s(until))
     for key, value in islice(messages, KEYS_AT_ONCE):
         message = StoredMessage.summary_of(value)
         # A message without a delay has `due_ms` 0. A failed message waits for an operator, and so is never due.

@@ -15,6 +15,7 @@ from typing import Final
 
 from raft_actors import __version__, kv
 from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import HeadUnreachable, RaftActorsError, UnsupportedEnvironment
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.admin.listing import (
@@ -46,23 +47,23 @@ _NO_METHOD: Final = "The deployed class has no such ordinary method: deploy a cl
 
 def examine(group: str, has_keys: bool, timeout_s: float) -> tuple[list[str], list[str]]:
     """Returns the problems and the risks from both sources. `has_keys`: whether the store's keys can be read."""
-    until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
+    limit, problems, risks = TimeLimit(timeout_s), list[str](), list[str]()
     with suppress(UnsupportedEnvironment):  # the doctor reports each lost ability itself
         problems, risks = start_findings(group, timeout_s)
     if not has_keys:
         return problems, risks
-    stored_problems, stored_risks = stored_findings(group, max(0.0, until_s - time.monotonic()))
+    stored_problems, stored_risks = stored_findings(group, limit.left_s)
     return problems + stored_problems, risks + stored_risks
 
 
 def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
     """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended, dead
     actors that could not load, and a check that did not finish in time)."""
-    until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
+    limit, problems, risks = TimeLimit(timeout_s), list[str](), list[str]()
     with suppress(HeadUnreachable), head_timeout(timeout_s):
         # The reports that need the store come last, so that a store which is down hides no crash loop.
         for report in sorted(read_reports(group), key=_advises_deletion):
-            if (left_s := until_s - time.monotonic()) <= 0:
+            if (left_s := limit.left_s) <= 0:
                 break
             is_outdated = _advises_deletion(report) and _is_used_by_another(group, report, left_s)
             _add_findings(report._replace(failure=None) if is_outdated else report, problems, risks)
@@ -107,21 +108,21 @@ def _loop_text(report: StartReport) -> str:
 def stored_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
     """Returns the problems (actors of another release, dead hosts, and messages that are overdue or have no target) and
     the risks (failing and failed messages, the actors' warnings, and a check that did not finish in time)."""
-    until_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     actors, collections, unread = list[ListedActor](), list[ListedCollection](), []
     messages = _MessageFindings(group)
     try:
         with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store, head_timeout(timeout_s):
-            actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
-            collections += listed_collections(store, until_s=until_s)
-            if not messages.read(store, {each.name: each.plan for each in collections}, until_s):
+            actors += listed_actors(store, until=limit)  # an error keeps those that were read before it
+            collections += listed_collections(store, until=limit)
+            if not messages.read(store, {each.name: each.plan for each in collections}, limit):
                 unread = [
                     f"there are too many messages to check in time: run {shell_command(group, 'messages')} to see the "
                     "failed ones"
                 ]
     except RaftActorsError as failure:
         unread = [f"the warnings and messages of some durable actors could not be read: {failure}"]
-    with head_timeout(max(until_s - time.monotonic(), 0.001)):
+    with head_timeout(limit.next_timeout_s):
         problems, risks = other_release_problems(running_other_releases(group, actors)), list[str]()
     for collection in collections:
         _add_collection_findings(group, collection, problems, risks)
@@ -137,10 +138,10 @@ class _MessageFindings:
         self._counts = Counter[tuple[str, str, str]]()
         self._examples: dict[tuple[str, str, str], kv.admin.DurableMessage] = {}
 
-    def read(self, store: kv.Client, plans: Mapping[str, CollectionPlan], until_s: float) -> bool:
+    def read(self, store: kv.Client, plans: Mapping[str, CollectionPlan], limit: TimeLimit) -> bool:
         """Returns whether all messages were read in time. `plans`: by the collection's name."""
-        for message in scan_messages(store, None, timeout_s=max(until_s - time.monotonic(), 0.001)):
-            if time.monotonic() >= until_s:
+        for message in scan_messages(store, None, timeout_s=limit.next_timeout_s):
+            if limit.has_passed:
                 return False
             name = message.target.split("/")[1] if message.target.startswith(ENTITIES) else None
             if (fault := _fault_of(message, name, plans)) is not None:

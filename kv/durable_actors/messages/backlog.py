@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import ServiceUnavailable, Timeout
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
@@ -34,25 +35,25 @@ PAUSE_S_MAX: Final = 0.5
 def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
     """Returns True once a moment was seen at which no message under `prefix` was due. Returns False at `until_s`, a
     time of the monotonic clock."""
-    pause_s = FIRST_PAUSE_S
-    while time.monotonic() < until_s:
+    limit, pause_s = TimeLimit.ending_at(until_s), FIRST_PAUSE_S
+    while not limit.has_passed:
         with contextlib.suppress(ServiceUnavailable):
-            if _proves_none_due(store, prefix, until_s):
+            if _proves_none_due(store, prefix, limit):
                 return True
-        time.sleep(min(pause_s, _left_s(until_s)))
+        time.sleep(min(pause_s, limit.next_timeout_s))
         pause_s = min(2 * pause_s, PAUSE_S_MAX)
     return False
 
 
-def _proves_none_due(store: Client, prefix: str, until_s: float) -> bool:
+def _proves_none_due(store: Client, prefix: str, limit: TimeLimit) -> bool:
     """Scans the messages, and then checks the writes since the scan began. Returns False if a message is due, or if the
     subscription has missed writes, in which case `writes_so_far` returns None."""
-    with follow_writes(store, prefix, until_s) as subscription:
+    with follow_writes(store, prefix, limit.at_s) as subscription:
         subscription.begin()
         if writes_so_far(store, subscription) is None:
             return False
         first_due_ms = math.inf
-        for page in _pages(store, prefix, until_s):
+        for page in _pages(store, prefix, limit):
             first_due_ms = min(first_due_ms, _first_due_ms(page))
             if first_due_ms <= time_of_day_ms(store):
                 return False
@@ -72,18 +73,13 @@ def _first_due_ms(messages: Mapping[str, Encoded]) -> float:
     return first_due_ms
 
 
-def _pages(store: Client, prefix: str, until_s: float) -> Iterator[dict[str, Encoded]]:
+def _pages(store: Client, prefix: str, limit: TimeLimit) -> Iterator[dict[str, Encoded]]:
     """Yields the stored messages. Raises `ServiceUnavailable` at the deadline."""
     start_after = None
-    while time.monotonic() < until_s:
-        page, has_more = read_page(store, prefix, start_after, KEYS_AT_ONCE, _left_s(until_s))
+    while not limit.has_passed:
+        page, has_more = read_page(store, prefix, start_after, KEYS_AT_ONCE, limit.next_timeout_s)
         yield {key: found.value for key, found in page.items()}
         if not has_more:
             return
         start_after = next(reversed(page))  # the page's last key
     raise Timeout("the messages were not all read in time: wait again")
-
-
-def _left_s(until_s: float) -> float:
-    """Returns the seconds until the deadline, but at least a millisecond: a timeout must be positive."""
-    return max(0.001, until_s - time.monotonic())

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import sys
 import sysconfig
-import time
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache, partial
@@ -32,6 +31,7 @@ from raft_actors.cluster.phases import (
     STARTING_KEEPER,
     PhaseReporter,
 )
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout
 from raft_actors.network.actors import (
@@ -144,9 +144,9 @@ def _ask_ready_workers(packages: list[Package], node_ids: list[str], deadline: D
     Ray keeps such workers ready, but by default at a low priority. So they get little time, in case they starve.
     """
     timeout_s = min(READY_WORKERS_S, deadline.left_s / 2)
-    until_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     ask_nodes(node_ids, timeout_s)
-    return all_nodes_have(packages, node_ids, max(0.0, until_s - time.monotonic()))
+    return all_nodes_have(packages, node_ids, limit.left_s)
 
 
 def _create_in_helper_process(

@@ -19,7 +19,6 @@ says so, in place of 3 to 5.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
@@ -39,6 +38,7 @@ from raft_actors.cluster.memory import memory_kill
 from raft_actors.cluster.open_run import recording_problem
 from raft_actors.cluster.options import StartProgress
 from raft_actors.cluster.placement import members_named
+from raft_actors.common.clock import TimeLimit
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed
@@ -200,14 +200,14 @@ def group_report(
     """Returns the result of `group_status`; the keeper's phase, or None if the keeper does not answer; and a sentence
     on the recording, or None if the group is not recorded."""
     require_ray()
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     asked = begin_named(keeper_name(check_group(name)), "progress")
     described = begin_named(recorder_name(name), "describe")
     answers = member_rows(name, timeout_s)
-    deadline_s = min(deadline_s, time.monotonic() + KEEPER_TIMEOUT_S)
-    progress: StartProgress | None = answer_of(asked, max(0.0, deadline_s - time.monotonic()))
+    limit = TimeLimit(min(limit.left_s, KEEPER_TIMEOUT_S))
+    progress: StartProgress | None = answer_of(asked, limit.left_s)
     silent = None if described is None else "the recorder does not answer"
-    recording = answer_of(described, max(0.0, deadline_s - time.monotonic())) or recording_problem(name) or silent
+    recording = answer_of(described, limit.left_s) or recording_problem(name) or silent
     phase = None if progress is None else progress["phase"]
     return _with_memory_kills(name, _status_rows(answers, progress)), phase, recording
 

@@ -24,6 +24,7 @@ from raft_actors.cluster.keeper.state import ActorList, Answers, KeeperState
 from raft_actors.cluster.keeper.surveying import NodeSurveyor
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import ArchiveInUse, RaftActorsError
@@ -116,8 +117,8 @@ class KeeperContext:
         state.configuration, state.configuration_id, state.settings = None, ("", 0), None
         self.surveyor.expire()
         self.end_members(members)
-        deadline_s = self.now_s() + ENDING_S_MAX
-        while self.ports.actors.any_exist() and self.now_s() < deadline_s:
+        limit = TimeLimit(ENDING_S_MAX, self.now_s)
+        while self.ports.actors.any_exist() and not limit.has_passed:
             if self.stop.wait(self.ports.pace.start_s):
                 raise plan.Undecided("the store is being shut down")
 

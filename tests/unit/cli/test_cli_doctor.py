@@ -12,6 +12,7 @@ import pytest
 from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller.status import MemberStatus, status_of
 from raft_actors.cluster.nodes import RayNode
+from raft_actors.common.clock import TimeLimit
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.doctor import (
@@ -129,7 +130,8 @@ class TestDiagnoses:
             nonlocal now_s
             now_s += seconds
 
-        monkeypatch.setattr(doctor, "time", Mock(sleep=sleep, monotonic=lambda: now_s, perf_counter=lambda: now_s))
+        monkeypatch.setattr(doctor, "time", Mock(sleep=sleep, perf_counter=lambda: now_s))
+        monkeypatch.setattr(doctor, "TimeLimit", lambda timeout_s: TimeLimit(timeout_s, lambda: now_s))
         monkeypatch.setattr(doctor, "get", lambda *_: sleep(0.002 if now_s % 0.3 < 0.02 else 0.302 - now_s % 0.3))
         assert (doctor._round_trip_ms(Mock(), "get_state", doctor.STEP_S) or 0) > doctor.SLOW_MS
 

@@ -1,4 +1,4 @@
-"""`Wakeup` and `TimedQueue` let a thread wait for another, at most for a given time."""
+"""`Wakeup` and `TimedQueue` let a thread wait for another, at most for a given time. `TimeLimit` is a deadline."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raft_actors.common.clock import TimedQueue, Wakeup
+from raft_actors.common.clock import TimedQueue, TimeLimit, Wakeup
 
 LONG_S = 20.0
 
@@ -58,3 +58,11 @@ def test_no_reader_keeps_waiting_while_there_is_an_item() -> None:
             for item in range(4):
                 items.put(item)
             assert sorted(reader.result(LONG_S) for reader in readers) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("at_s", "expected"), [(11, (2, 2, False)), (13, (0, 0.001, True)), (20, (0, 0.001, True))])
+def test_a_time_limit_follows_its_clock(at_s: float, expected: tuple[float, float, bool]) -> None:
+    now_s = 10.0
+    limit = TimeLimit(3, lambda: now_s)
+    now_s = at_s
+    assert (limit.left_s, limit.next_timeout_s, limit.has_passed) == expected
