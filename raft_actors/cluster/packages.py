@@ -112,12 +112,30 @@ def _requirement(name: str) -> str | None:
 # -- what nodes lack ---------------------------------------------------------------------------------------------------
 
 
+def _version_check() -> Callable[[str], bool]:
+    """Returns a nested function, because such a function is pickled by value, and so runs without raft-actors."""
+
+    def is_too_old(name: str) -> bool:
+        """Whether this process has a version of this dependency that members cannot use."""
+        from importlib import metadata  # noqa: PLC0415 - a slow import, which a node with the right release is spared
+
+        if oldest := {**DEPENDENCIES, **FOR_BUCKETS}.get(name):
+            with suppress(metadata.PackageNotFoundError):
+                return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) < oldest
+        return False
+
+    return is_too_old
+
+
+is_too_old: Final = _version_check()
+
+
 @ray.remote(num_cpus=0, max_retries=0)
 def _missing_here(names: list[str], version: str) -> list[str]:
     """Runs on a node, and returns the names that it lacks in a usable version.
 
-    Ray sends this function by value, together with the constants that it uses. It must not refer to any function or
-    class of raft-actors, which the node may lack.
+    Ray sends this function by value, together with the constants that it uses. It must not refer to any other
+    function or class of raft-actors than `is_too_old`, because the node may lack the package.
     """
 
     def is_usable(name: str) -> bool:
@@ -129,10 +147,7 @@ def _missing_here(names: list[str], version: str) -> list[str]:
             with suppress(ImportError):
                 return bool(importlib.import_module(f"{OURS}._version").__version__ == version)
             return False
-        if oldest := {**DEPENDENCIES, **FOR_BUCKETS}.get(name):
-            with suppress(importlib.metadata.PackageNotFoundError):
-                return tuple(map(int, re.findall(r"\d+", importlib.metadata.version(name)))) >= oldest
-        return True
+        return not is_too_old(name)
 
     return [name for name in names if not is_usable(name)]
 

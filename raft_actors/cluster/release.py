@@ -3,7 +3,8 @@
 For example, a store runs 1.1.0, and next week's workers have an image with 1.1.1. A member on such a worker first calls
 an *installer*, which unpacks the files of 1.1.0 and puts them on `sys.path`. Durable actors do the same.
 
-The nested functions below are pickled by value. They must not refer to any function or class of raft-actors.
+The nested functions below are pickled by value. They must not refer to any function or class of raft-actors, except
+`is_too_old`, which travels in the same way.
 
 The process that creates the actors calls `upload`, which stores one zip file on the head. Each actor then gets an
 `installer`, which calls an `unpacker` only if the actor's process lacks something.
@@ -15,7 +16,6 @@ import hashlib
 import importlib.util
 import io
 import os
-import re
 import sys
 import tempfile
 import zipfile
@@ -27,7 +27,7 @@ from pathlib import Path
 import ray
 
 from raft_actors._version import __version__
-from raft_actors.cluster.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, packages_of
+from raft_actors.cluster.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, is_too_old, packages_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection
 
@@ -112,13 +112,6 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
             with suppress(OSError):
                 return f'"{__version__}"' in Path(spec.origin).with_name("_version.py").read_text("utf-8")
         return True
-
-    def is_too_old(name: str) -> bool:
-        from importlib import metadata  # noqa: PLC0415 - a slow import, which a node with the right release is spared
-
-        with suppress(metadata.PackageNotFoundError):
-            return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) < DEPENDENCIES[name]
-        return False
 
     def install() -> None:
         missing = [name for name in DEPENDENCIES if importlib.util.find_spec(name) is None]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import io
 import os
+import sys
 import tomllib
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,9 +13,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import xxhash
+from ray import cloudpickle
 
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import USE_DEFAULT
@@ -156,6 +159,15 @@ class TestTheTaskOnANode:
         monkeypatch.syspath_prepend(release.unpacker(release._upload.__wrapped__(None))() / "sent")
         assert importlib.util.find_spec("sent") is not None
         assert missing_here(["sent", "xxhash"], __version__) == ["sent"]
+
+
+def test_the_task_and_the_installer_load_without_our_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(release, "unpacker", lambda _: None)
+    pickled = cloudpickle.dumps((missing_here, release.installer("key")))
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
+    with patch.dict(sys.modules, {name: None for name in sys.modules if name.partition(".")[0] == "raft_actors"}):
+        task, _ = cloudpickle.loads(pickled)
+        assert task(["msgpack", "xxhash"], __version__) == ["xxhash"]
 
 
 def test_the_packages_are_ours_its_pinned_dependencies_and_those_of_the_machines_classes(
