@@ -1,13 +1,10 @@
-"""The registry of the stores that belong to a test. It is empty outside such tests.
+"""The backends (raft_actors/backends.py) of the stores that belong to a test.
 
-`testing.memory_store` registers a *stand-in* here: an in-memory store that replaces a store on Ray. `kv.connect` and
-`kv.start` check the registry first, so the code under test gets the stand-in without being changed.
+`testing.memory_store` installs a *stand-in*: an in-memory store that replaces a store on Ray. `kv.connect` and
+`kv.start` then find it by its name, so the code under test gets the stand-in without being changed.
 
 A test's store, in memory or on Ray, has a `StoreScope`. A client remembers the scope in which the client was created,
 and stops working when that scope ends. So a thread that outlives one test cannot write to the next test's store.
-
-In a run of `testing.assert_survives_crashes`, a store on Ray stands in for all others. Such a run has many processes,
-so the name of that store is not in the registry, but in the namespace of the run's Ray job.
 """
 
 from __future__ import annotations
@@ -17,14 +14,17 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
+from raft_actors import backends
+from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend, connecting_in
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient, end_client
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
-from raft_actors.network.actors import connection, runtime_context
+
+T = TypeVar("T")
 
 
 class Alarm(Protocol):
@@ -54,16 +54,19 @@ class StandIn(Protocol):
     def make_client(self) -> GroupClient: ...
 
 
-class StoreScope:
-    """The time for which one test's store exists. Thread-safe."""
+class StoreScope(StoreBackend):
+    """A test's store on Ray, for the time that it exists. Thread-safe."""
 
-    def __init__(self, name: str, stand_in: StandIn | None) -> None:
-        """`stand_in`: None if the store is on Ray."""
+    stand_in: StandIn | None = None
+
+    def __init__(self, name: str) -> None:
         self.name: Final = name
-        self.stand_in: Final = stand_in
         self.has_ended = False
         self._lock = threading.Lock()
         self._at_end = weakref.WeakKeyDictionary[Any, Callable[[Any], None]]()
+
+    def claims(self, store: str | None) -> bool:
+        return store == self.name
 
     def require_open(self) -> None:
         if self.has_ended:
@@ -90,18 +93,42 @@ class StoreScope:
 
 _SHARING_KEY: Final = "\0in memory"
 """Not a valid label, so a stand-in never shares a `SharedClient` with a real store of the same name."""
-_in_memory: Final[dict[str | None, StoreScope]] = {}
-"""The scopes of the in-memory stores, by name. The scope under None is used for all other names."""
-_on_ray: Final[dict[str, StoreScope]] = {}
-"""The scopes of the test stores on Ray, by name."""
+
+
+class _InMemory(StoreScope, ProvidedBackend):
+    """A test's store in memory."""
+
+    stand_in: StandIn
+
+    def __init__(self, stand_in: StandIn, *, any_name: bool) -> None:
+        super().__init__(stand_in.name)
+        self.stand_in, self.limits, self.renewer = stand_in, stand_in.limits, stand_in.renewer
+        self.any_name = any_name
+        self.precedence = Precedence.MEMORY_OF_ANY_NAME if any_name else Precedence.MEMORY
+
+    def claims(self, store: str | None) -> bool:
+        return store == self.name or (self.any_name and store is not None)
+
+    def name_of(self, name: str) -> str:
+        return self.name
+
+    def connect(self, kind: Callable[..., T], name: str, *_: Any, **options: Any) -> T:
+        with connecting_in(self):
+            return kind(name, **options)  # there are no actors to ask
+
+    def sender(self, name: str, **options: Any) -> SharedClient:
+        return SharedClient(self.name, self.stand_in.make_client, sharing_key=_SHARING_KEY)
+
+
+def _scopes() -> list[StoreScope]:
+    return [each for each in backends.installed_backends() if isinstance(each, StoreScope)]
 
 
 def _reset_after_fork() -> None:
     """Ends the stand-ins in a forked child, which would otherwise write to its own copy, unseen by the test."""
-    for scope in _in_memory.values():
-        scope.has_ended = True
-    _in_memory.clear()
-    _on_ray.clear()
+    for scope in _scopes():
+        scope.has_ended |= scope.stand_in is not None
+        backends.uninstall(scope)
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
@@ -109,40 +136,24 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 
 def scope_of(name: str) -> StoreScope | None:
     """Returns the scope of the store that `name` means now; None if that store belongs to no test."""
-    return _in_memory.get(name) or _in_memory.get(None) or _on_ray.get(name)
-
-
-@contextlib.contextmanager
-def connecting_in(scope: StoreScope | None) -> Iterator[None]:
-    """Wraps the creation of a client. Raises `UnknownStore` afterwards if `scope` has ended meanwhile, because the
-    client may then have found the next test's store under the same name."""
-    try:
-        yield
-    finally:
-        if scope is not None:
-            scope.require_open()
+    return next((scope for scope in _scopes() if scope.claims(name)), None)
 
 
 def find(name: str) -> StandIn | None:
     return None if (scope := scope_of(name)) is None else scope.stand_in
 
 
-def share_client(stand_in: StandIn) -> SharedClient:
-    return SharedClient(stand_in.name, stand_in.make_client, sharing_key=_SHARING_KEY)
-
-
 @contextlib.contextmanager
 def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
     """Lets clients find the stand-in during the block. Raises `ConfigError` if its name is taken."""
-    names = (stand_in.name, None) if any_name else (stand_in.name,)
-    if any(name in _in_memory for name in names):
+    others = [each for each in _scopes() if isinstance(each, _InMemory)]
+    if any(each.name == stand_in.name or (any_name and each.any_name) for each in others):
         raise ConfigError(
             f"cannot create the in-memory store {stand_in.name!r}, because another store in memory has that name "
             "already, or both have any_name=True: use the existing store, or choose another name and leave out "
             "any_name"
         )
-    scope = StoreScope(stand_in.name, stand_in)
-    _in_memory.update(dict.fromkeys(names, scope))
+    backends.install(scope := _InMemory(stand_in, any_name=any_name))
     try:
         yield
     finally:
@@ -150,53 +161,25 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
         # exists when `end_client` runs, or is never created. Only then may another store take the name.
         scope.end()
         end_client(stand_in.name, _SHARING_KEY)
-        for name in names:
-            _in_memory.pop(name, None)
+        backends.uninstall(scope)
 
 
 @contextlib.contextmanager
 def scoped_on_ray(name: str) -> Iterator[StoreScope]:
     """Gives a test's store on Ray a scope. End the scope in the block, and only then shut the store down."""
-    outer = _on_ray.get(name)  # the scope of an enclosing block with the same name
-    scope = _on_ray[name] = StoreScope(name, None)
+    backends.install(scope := StoreScope(name))
     try:
         yield scope
     finally:
         scope.end()
-        if outer is None:
-            _on_ray.pop(name, None)
-        else:
-            _on_ray[name] = outer
-
-
-# -- the store of a crash test ----------------------------------------------------------------------------------------
-
-CRASH_TEST_PREFIX: Final = "kv-crash-test-"
-"""How the name of such a store begins. A run's namespace is the store's name, a colon and a number."""
-
-
-def crash_test_store() -> str | None:
-    """Returns the store that every name means in this process; None outside the runs of a crash test."""
-    namespace: str = "" if connection() is None else runtime_context().namespace
-    return namespace.partition(":")[0] if namespace.startswith(CRASH_TEST_PREFIX) else None
-
-
-def resolve(name: str) -> str:
-    """Returns the name of the store on Ray that `name` means in this process."""
-    return crash_test_store() or name
+        backends.uninstall(scope)
 
 
 def is_same_store(name: str, other: str) -> bool:
     """Whether two names mean one store in this process."""
-    return (find(name) or resolve(name)) == (find(other) or resolve(other))
+    return (find(name) or backends.name_on_ray(name)) == (find(other) or backends.name_on_ray(other))
 
 
 def is_replaced(name: str) -> bool:
     """Whether the name means a test's store, which the code under test neither starts nor stops."""
-    return find(name) is not None or crash_test_store() is not None
-
-
-def reject_in_crash_test(what: str) -> None:
-    """Raises `ConfigError` in a run of a crash test, where `what` would change real data."""
-    if crash_test_store() is not None:
-        raise ConfigError(f"{what} is not possible inside assert_survives_crashes: test it with kv_ray_store")
+    return find(name) is not None or backends.crash_test_store() is not None

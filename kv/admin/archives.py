@@ -30,7 +30,6 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.timeline import TimeSpan
 from raft_actors.archive.times import datetime_of
-from raft_actors.client.redirection import reject_real_store
 from raft_actors.common.checks import checked, is_uri
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
@@ -193,11 +192,10 @@ def delete_archive(
         BucketError: A request failed. Call again to complete the deletion.
         ConfigError: The path or an option is invalid.
     """
-    if "ray" in sys.modules:  # these calls work without Ray, and a crash test runs on Ray
-        from raft_actors.kv import stand_ins  # noqa: PLC0415 - it imports Ray
+    if "ray" in sys.modules:  # these calls work without Ray, and both a crash test and a simulation import it
+        from raft_actors.backends import reject_in_tests  # noqa: PLC0415 - it imports Ray
 
-        stand_ins.reject_in_crash_test("kv.admin.delete_archive")
-    reject_real_store("kv.admin.delete_archive")
+        reject_in_tests("kv.admin.delete_archive")
     bucket = _bucket(name, storage_path, storage_options, is_read_only=False)
     announced: set[int] = set()
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raft_actors.client.generations import SameGeneration
+from raft_actors.backends import CRASH_TEST_PREFIX, connecting_in, crash_test_store, reject_in_crash_test
 from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.shared_client import before_exit
@@ -50,19 +50,11 @@ from raft_actors.kv.protocol.results import Committed
 from raft_actors.kv.protocol.values import decode_listed, decode_unchecked
 from raft_actors.kv.protocol.values import encode as encode_value
 from raft_actors.kv.recipes.paged_watch import Batch, PagedWatch
+from raft_actors.kv.recipes.steps import PagedScan
 from raft_actors.kv.recipes.subscription import ReadSubscription
 from raft_actors.kv.recipes.watch import PointInTimeRead
 from raft_actors.kv.recipes.watch_defaults import SILENCE_S
-from raft_actors.kv.stand_ins import (
-    CRASH_TEST_PREFIX,
-    StandIn,
-    StoreScope,
-    connecting_in,
-    crash_test_store,
-    is_replaced,
-    is_same_store,
-    reject_in_crash_test,
-)
+from raft_actors.kv.stand_ins import StandIn, StoreScope, is_replaced, is_same_store
 from raft_actors.kv.stand_ins import find as find_stand_in
 from raft_actors.kv.stand_ins import scope_of as scope_of_name
 from raft_actors.recording.recorder import Recorder
@@ -236,12 +228,12 @@ def client_like(store: Client, options: dict[str, Any]) -> Client:
 
 def scope_of(store: Client) -> StoreScope | None:
     """Returns the lifetime of the test to which the store belongs; None outside a test."""
-    return store._scope
+    return backend if isinstance(backend := store._endpoint.backend, StoreScope) else None
 
 
 def stand_in_of(store: Client) -> StandIn | None:
     """Returns the in-memory store that a test uses in place of a real one; None for a real store."""
-    return None if store._scope is None else store._scope.stand_in
+    return None if (scope := scope_of(store)) is None else scope.stand_in
 
 
 def time_of_day_ms(store: Client) -> int:
@@ -387,14 +379,8 @@ def scan_with_versions(
 ) -> Iterator[tuple[str, Versioned[Encoded]]]:
     """Like `Client.scan_iter`, but yields each value undecoded and with its version. `limit` and `timeout_s` apply to
     each page. Raises `GenerationChanged` if the store is restored between two pages."""
-    generation = SameGeneration()
-    last_key = None
-    while True:
-        page = store._calls.wait(store._requests.page(prefix, last_key, limit).within(generation), timeout_s)
-        yield from page.items.items()
-        if not page.more:
-            return
-        last_key = next(reversed(page.items))
+    for request in (scan := PagedScan(store._requests, prefix, None, limit, "linearizable")):
+        yield from scan.take(store._calls.wait(request, timeout_s)).items()
 
 
 def read_ranges(store: Client, ranges: Iterable[Sequence[str]]) -> list[dict[str, Versioned[Encoded]] | None]:

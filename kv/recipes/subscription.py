@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn, TypeVar
 
 from raft_actors.client.operation import Request
-from raft_actors.client.redirection import reject_real_client, this_thread
+from raft_actors.client.shared_client import thread_guard
 from raft_actors.common.closing import Closing
 from raft_actors.errors import (
     ClientClosed,
@@ -64,8 +64,8 @@ class Subscription(Closing):
         `is_one_key`: whether `prefix` is a whole key, and matches no longer keys.
         `poll_s`: seconds between checks for events that do not wake the reader: a silent store, or a lost lease.
         """
-        if this_thread.rejects_real_clients and not waiter.calls.runtime.is_simulated:
-            reject_real_client()
+        if thread_guard.reject is not None and not waiter.calls.runtime.is_simulated:
+            thread_guard.reject()
         self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls

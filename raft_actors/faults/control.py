@@ -18,8 +18,8 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, Unpack
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.backends import backend_of
 from raft_actors.client.discovery import group_options
-from raft_actors.client.redirection import reject_real_store
 from raft_actors.client.timeouts import limit_s
 from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
@@ -558,7 +558,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    reject_real_store("faults.connect")
+    backend_of("faults.connect")  # raises in a simulation
     timeout_s = limit_s(timeout_s)
     with head_timeout(timeout_s):
         return _connect(check_group(name), seed, timeout_s)

@@ -17,7 +17,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raft_actors.client.redirection import this_thread
 from raft_actors.client.spans import record_unfinished
 from raft_actors.cluster.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
@@ -33,6 +32,7 @@ from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunFiles, new_run_directory
 from raft_actors.simulation.observer import Observer, ProcessKind, ignore_outcome
 from raft_actors.simulation.tasks.process import TaskProcess
+from raft_actors.simulation.threads import this_thread
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.world import World
 

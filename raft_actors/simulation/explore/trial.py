@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raft_actors.client.redirection import without_real_stores
 from raft_actors.errors import ConfigError, PeerFailed
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
+from raft_actors.simulation.backends import without_real_stores
 from raft_actors.simulation.member_failures import member_failure
 from raft_actors.simulation.places import Place, deepest_place
 from raft_actors.simulation.ray_calls import gate

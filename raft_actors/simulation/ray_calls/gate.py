@@ -27,9 +27,9 @@ from typing import Any, Final, NoReturn
 
 import ray
 
-from raft_actors.client.redirection import this_thread
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.simulation.ray_calls import internals
+from raft_actors.simulation.threads import this_thread
 
 NEED_NO_CLUSTER: Final = {
     *("remote", "method", "as_completed", "map_unordered", "inspect_serializability"),

@@ -23,7 +23,6 @@ from ray.actor import ActorClass, ActorHandle
 from ray.cloudpickle import CloudPickler
 from ray.remote_function import RemoteFunction
 
-from raft_actors.client.redirection import reject_real_client, this_thread
 from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.kv.client import Client
 from raft_actors.simulation.client_runtime import FutureWaiters
@@ -32,6 +31,7 @@ from raft_actors.simulation.ray_calls.gate import NODE_ADDRESS, reject
 from raft_actors.simulation.tasks.process import TaskProcess, requester_of
 from raft_actors.simulation.tasks.retries import with_reason
 from raft_actors.simulation.tasks.task import copier
+from raft_actors.simulation.threads import reject_real_client, this_thread
 
 INLINE_BYTES_MAX: Final = 100 * 1024
 """Ray sends a result of up to this size along with its ref, and an argument along with its call."""

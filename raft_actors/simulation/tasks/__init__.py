@@ -6,5 +6,5 @@ process.py       one such process: its thread, its events and its waits
 replacements.py  makes `time.sleep` and a few other functions virtual in such a thread
 variables.py     keeps the variables of modules and classes from surviving a kill
 
-client/redirection.py makes `kv.connect` mean the simulated store there.
+simulation/backends.py makes `kv.connect` mean the simulated store there.
 """

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, Final
 
-from raft_actors.client.redirection import this_thread
+from raft_actors.simulation.threads import this_thread
 
 REPLACED: Final = (
     *((time, "sleep"), (time, "time"), (time, "monotonic"), (asyncio, "run")),

@@ -20,10 +20,10 @@ from typing import Any, Final
 from ray.actor import ActorClass
 from ray.remote_function import RemoteFunction
 
-from raft_actors.client.redirection import this_thread
 from raft_actors.errors import ConfigError
 from raft_actors.kv import cpython
 from raft_actors.simulation.places import is_users
+from raft_actors.simulation.threads import this_thread
 
 CHANGED: Final = (
     "a task has changed {}, which survives a crash only in a simulation: keep that state in an actor, or get it from "

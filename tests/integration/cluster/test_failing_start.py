@@ -17,7 +17,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.server import Server
-from raft_actors.cluster.caller import group as group_module
+from raft_actors.cluster.caller import first_write
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.kv.cli.doctor import examine
 from raft_actors.kv.config import Limits
@@ -88,9 +88,9 @@ def test_an_exception_that_repeats_reaches_start_status_and_doctor(
     group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     planted, sentence = FAULTS[fault]
-    start = group_module.start_and_write
+    start = first_write.start_and_write
     monkeypatch.setattr(
-        group_module, "start_and_write", lambda options, *rest: start(replace(options, **planted), *rest)
+        first_write, "start_and_write", lambda options, *rest: start(replace(options, **planted), *rest)
     )
     with pytest.raises(StartFailed) as failed:
         raft_actors.start(group_name, Tally, members=1, data_dir=data_dir, config=FAST, start_timeout_s=NEVER_S)

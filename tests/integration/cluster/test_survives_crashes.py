@@ -16,7 +16,7 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
+from raft_actors.backends import CRASH_TEST_PREFIX
 from raft_actors.network.actors import actor_names
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 from tests.support.kv import crash_subjects as subjects

@@ -87,7 +87,7 @@ def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", namespace="app")
     ray = SimpleNamespace(is_initialized=lambda: True)
     monkeypatch.setattr(raft_actors.network.actors, "runtime_context", lambda: context)
-    monkeypatch.setattr("raft_actors.kv.stand_ins.runtime_context", lambda: context)
+    monkeypatch.setattr("raft_actors.backends.runtime_context", lambda: context)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
     yield
     shared_client.close_all()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import threading
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock
@@ -10,11 +11,10 @@ from unittest.mock import Mock
 import pytest
 from ray.exceptions import RayError, WorkerCrashedError
 
-from raft_actors import kv
+from raft_actors import backends, kv
 from raft_actors.cluster import deadline
-from raft_actors.cluster.caller import group, ray_client
+from raft_actors.cluster.caller import first_write, group, ray_client, shutdown
 from raft_actors.errors import OperationError, StartTimeout, Timeout
-from raft_actors.kv import discovery, lifecycle
 
 
 class FakeCluster:
@@ -51,8 +51,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     }.items():
         monkeypatch.setattr(ray_client, name, fake)
     monkeypatch.setattr(deadline, "time", Mock(monotonic=lambda: cluster.now_s))
-    for module in (group, discovery, lifecycle):
-        monkeypatch.setattr(module, "is_ray_client", lambda: True)
+    monkeypatch.setattr(backends, "is_ray_client", lambda: True)
     return cluster
 
 
@@ -81,6 +80,32 @@ def test_a_late_task_does_not_delay_the_caller_and_does_nothing(
         call()
     assert (failure.value.outcome, cluster.now_s) == (outcome, pytest.approx(2, abs=0.3))
     assert (cluster.task(), cluster.keys, cluster.ray.cancel.call_count) == (None, {}, 1)
+
+
+def test_the_task_starts_connects_and_stops_for_the_driver(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_in_the_cluster(_: object) -> Any:
+        with monkeypatch.context() as patch:
+            patch.setattr(backends, "is_ray_client", lambda: False)
+            patch.setattr(
+                backends, "group_options", lambda *_, **__: dict.fromkeys(["record_dir", "faults", "storage_path"])
+            )
+            patch.setattr(first_write, "start_and_write", lambda *_: "resumed")
+            patch.setattr(shutdown, "stop_group", stop_group)
+            return cluster.task()
+
+    cluster.ray.get, stop_group, lock = run_in_the_cluster, Mock(), threading.Lock()
+    store = kv.start("jobs", allow_pickle=False, on_progress=lambda _: lock.locked())  # which cannot be pickled
+    assert (store.began, store.group, store._requests.allow_pickle) == ("resumed", "jobs", False)
+    assert repr(kv.connect("jobs", timeout_s=2, label="a")) == "<kv.Client of store 'jobs', timeout_s=2, label='a'>"
+    kv.shutdown("jobs", delete_data=True)
+    machine: Any = object
+    group.start("tally", machine).shutdown(flush=False)
+    assert [(each.args, each.kwargs["delete_data"], each.kwargs["flush"]) for each in stop_group.call_args_list] == [
+        (("jobs",), True, True),
+        (("tally",), False, False),
+    ]
 
 
 def test_a_task_that_reports_may_outlast_the_deadline_and_its_death_raises(

@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 
 import raft_actors
-from raft_actors import kv
+from raft_actors import backends, kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
-from raft_actors.cluster.caller import group as group_module
 from raft_actors.protocol.client_messages import decode_query
 from tests.support.client.world import FakeServers
 from tests.support.kv.apis import Api
@@ -109,7 +108,7 @@ def test_an_unknown_default_is_rejected() -> None:
 def test_a_group_of_any_machine_has_a_default_too(monkeypatch: pytest.MonkeyPatch) -> None:
     servers = FakeServers()
     shared = SharedClient("test", lambda: GroupClient("test", servers))
-    monkeypatch.setattr(group_module, "share_client", lambda *_, **__: shared)
+    monkeypatch.setattr(backends, "share_client", lambda *_, **__: shared)
     with pickle.loads(pickle.dumps(raft_actors.Group("test", timeout_s=LONG_S, consistency="lease"))) as group:
         group.submit(b"x")
         asked = spy(servers, monkeypatch)

@@ -14,9 +14,8 @@ import pytest
 
 import raft_actors
 from raft_actors import faults, kv, serve
-from raft_actors.cluster.caller import group
+from raft_actors.cluster.caller import first_write
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.kv import lifecycle
 from raft_actors.kv.admin import backup
 from raft_actors.kv.testing import on_ray
 from tests.support.releases import pickles
@@ -110,8 +109,7 @@ def requested(call: str, arguments: str) -> dict[str, Any]:
         raise Intercepted(next(each for each in given if isinstance(each, GroupOptions)))
 
     with pytest.MonkeyPatch.context() as patch:
-        for module, name in ((lifecycle, "start_and_write"), (group, "start_and_write")):
-            patch.setattr(module, name, intercept)
+        patch.setattr(first_write, "start_and_write", intercept)
         for name in ("carry_out", "restore_group"):
             patch.setattr(backup, name, intercept)
         patch.setattr(backup, "_running", lambda _: {})

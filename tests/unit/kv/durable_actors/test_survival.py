@@ -187,6 +187,6 @@ def test_a_wrong_argument_is_rejected_before_ray_starts(cls: Any, options: dict[
 
 
 def test_a_run_cannot_delete_a_real_archive(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("raft_actors.kv.stand_ins.crash_test_store", lambda: "kv-crash-test-1")
+    monkeypatch.setattr("raft_actors.backends.crash_test_store", lambda: "kv-crash-test-1")
     with pytest.raises(kv.ConfigError, match="not possible inside assert_survives_crashes"):
         kv.admin.delete_archive("default", tmp_path)

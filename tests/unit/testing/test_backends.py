@@ -1,0 +1,55 @@
+"""Which backend gets a name that several claim. test_explore.py and test_memory.py test what each one then does."""
+
+from __future__ import annotations
+
+import pickle
+
+import pytest
+
+import raft_actors
+from raft_actors import backends, kv
+from raft_actors.errors import UnknownStore, UnsupportedEnvironment
+from raft_actors.kv import stand_ins
+from raft_actors.kv.testing import memory_store
+from raft_actors.simulation.backends import without_real_stores
+
+
+def test_a_newer_store_of_any_name_leaves_an_older_store_its_name() -> None:
+    with memory_store("jobs"), memory_store("rest", any_name=True):
+        assert [kv.connect(name).group for name in ("jobs", "rest", "other")] == ["jobs", "rest", "rest"]
+
+
+def test_the_inner_scope_on_ray_has_the_name_until_it_ends() -> None:
+    with stand_ins.scoped_on_ray("jobs") as outer:
+        with stand_ins.scoped_on_ray("jobs"):
+            client = kv.Client("jobs")
+        with pytest.raises(UnknownStore, match="has ended"):
+            client.put("a", 1)
+        assert backends.backend_of("kv.connect", "jobs") is outer
+    assert backends.backend_of("kv.connect", "jobs") is backends.RAY
+
+
+def test_explore_rejects_a_store_that_is_newer_than_it() -> None:
+    rejections: list[Exception] = []
+    with without_real_stores(rejections.append), pytest.raises(kv.ConfigError, match="not simulated") as failure:
+        memory_store().__enter__()
+    assert rejections == [failure.value]
+    assert stand_ins.scope_of("default") is None
+
+
+def test_no_store_in_memory_stands_in_for_a_group() -> None:
+    with memory_store(any_name=True), pytest.raises(UnsupportedEnvironment, match="no Ray"):
+        raft_actors.connect("default")
+
+
+def test_in_a_crash_test_every_name_means_its_store_except_that_of_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    pickled = pickle.dumps([kv.Client("jobs", faults=True, likely_leader=2), raft_actors.Group("tally")])
+    monkeypatch.setattr(backends, "crash_test_store", lambda: "kv-crash-test-1")
+    monkeypatch.setattr(
+        backends, "group_options", lambda *_, **__: dict.fromkeys(["record_dir", "faults", "storage_path"])
+    )
+    copy, group = pickle.loads(pickled)
+    kv.shutdown("jobs", delete_data=True)  # on Ray, this would raise here
+    assert {each.group for each in (copy, kv.start("a"), kv.connect("b"), kv.Client("c"))} == {"kv-crash-test-1"}
+    assert pickle.dumps(copy) == pickle.dumps(kv.Client("kv-crash-test-1"))
+    assert group.name == raft_actors.connect("tally").name == "tally"
