@@ -2,64 +2,53 @@
 
 A *configuration* is the log entry that lists the members. A *slot* is a member's number; an empty slot waits for a new
 data directory. The *keeper* is the actor that supervises the members. core/membership.py decides which changes are
-safe.
+safe. leader.py asks the leader for a change, and member_waits.py waits for the keeper to carry it out.
 
-The caller reads the configuration, and then asks the leader to change exactly that configuration, so that a late
-duplicate of the request cannot undo a later change. The change is complete once it is committed. If the leader does not
-answer, it may still have appended the change. So the caller reads the configuration again, and retries only if the
-change is missing.
-
-The keeper creates and kills the actors on the nodes. The calls in this module wait for the keeper and report progress.
-
-A member votes as soon as its peer has the log, but its server may need minutes more to load the snapshot. A leader
-without a server answers no client. So every call here that waits for a member waits until the member is *ready*
-(readiness.py).
-
-`Members._change` is that retry loop, and `Members._fill` is that wait. A *view* is the leader's answer about the
-current configuration (`Membership`). A *move* is a pair of member ids: the keeper adds the second member on another
-machine, and then removes the first.
+A *view* is the leader's answer about the current configuration (`Membership`). A *move* is a pair of member ids: the
+keeper adds the second member on another machine, and then removes the first.
 """
 
 from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
-from raft_actors.cluster.actors import ask_members, ask_membership, members_with_actors, peers_of
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.actors import members_with_actors
+from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, TRANSFER_TIMEOUT_S, GroupLeader, outcome_unknown_if
+from raft_actors.cluster.caller.member_waits import (
+    Progress,
+    wait_for_servers,
+    wait_for_spread,
+    wait_for_successor,
+    wait_for_voter,
+)
 from raft_actors.cluster.caller.progress import printed_progress
-from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
 from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.nodes import live_nodes, survey_from_job
 from raft_actors.cluster.placement import names
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
-from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
+from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.entries import Member
 from raft_actors.core.events import (
     AddMember,
     Change,
-    ChangeRequested,
     Promote,
-    Question,
     RemoveMember,
     RemoveSlot,
     TransferRequested,
 )
-from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
-from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
-from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray, unknown_store
-from raft_actors.network.head import note_change
-from raft_actors.network.names import check_group, keeper_name, peer_name, shell_command, with_group
+from raft_actors.core.types import EMPTY_SLOT, MemberId
+from raft_actors.errors import MembershipError, NoLeader, TransferFailed
+from raft_actors.network.actors import ask, head_timeout, require_ray
+from raft_actors.network.names import check_group, keeper_name, shell_command
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -67,64 +56,15 @@ from raft_actors.protocol.application_messages import NotLeader
 P = ParamSpec("P")
 T = TypeVar("T")
 
-PASSING: Final = frozenset(
-    {
-        ChangeRejection.NOT_LEADER,
-        ChangeRejection.TRANSFERRING,
-        ChangeRejection.OTHER_CONFIGURATION,
-        ChangeRejection.CHANGE_NOT_COMMITTED,
-        ChangeRejection.TERM_NOT_COMMITTED,
-        ChangeRejection.NOT_HEARD_YET,
-    }
-)
-"""Transient rejections, which are retried."""
-
-_REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
-    ChangeRejection.ALREADY_MEMBER: (
-        "cannot add the member, because its id is already in use: leave the id out to get a free one, or replace the "
-        "existing member"
-    ),
-    ChangeRejection.NOT_MEMBER: (
-        f"the member is no longer in the store: see {shell_command(None, 'member list')} for the valid ids"
-    ),
-    ChangeRejection.ALREADY_VOTER: "the member votes already, so it does not need to be promoted",
-    ChangeRejection.LAGS: (
-        "cannot promote the member, because it lags too far behind the leader or has not answered recently: wait, and "
-        "the keeper will promote it when it has caught up"
-    ),
-    ChangeRejection.LAST_VOTER: (
-        "cannot remove or replace the member, because it is the last voter: add another member first, or shut the "
-        "store down"
-    ),
-    ChangeRejection.WOULD_STALL: (
-        "cannot remove or replace the member, because too few of the remaining voters answer to form a majority: "
-        f"find the unreachable members with {shell_command(None, 'status')}, and bring them back first"
-    ),
-}
-
 NOT_PERSISTENT: Final = (
     "{0.node.address}:{0.group_path} is lost when its {0.ephemeral_scope} stops, unlike the members' present disks; "
     "mount a volume there, or start the store with a storage_path"
 )
 """Why no member may move to a node. It is formatted with the node's `NodeReport`."""
-_FIX_SERVER: Final = "waiting is of no use until you have fixed the cause of that error"
-_NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 
 TIMEOUT_S: Final = 10.0
 FILL_TIMEOUT_S: Final = 300.0
 """Seconds without progress after which the wait for a new member fails. Ray may first have to launch a machine."""
-ASK_TIMEOUT_S: Final = 2.0
-POLL_S: Final = 0.1
-FILL_POLL_S: Final = 0.3
-TRANSFER_TIMEOUT_S: Final = 3.0
-Progress = Callable[[str], None]
-"""Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
-DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
-"""
-
-
-def reject(group: str, reason: ChangeRejection) -> NoReturn:
-    raise MembershipError(with_group(_REJECTIONS[reason], group))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,6 +114,11 @@ class Members:
         self._group = check_group(group)
         require_ray()
 
+    @property
+    def _leader(self) -> GroupLeader:
+        """Not a field, because a stored pickle of this class has only `_group`."""
+        return GroupLeader(self._group)
+
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def list(self, *, timeout_s: float | None = TIMEOUT_S) -> list[MemberRow]:
@@ -185,7 +130,7 @@ class Members:
         Raises:
             MembershipError: No leader answered in time.
         """
-        view = self._view(time.monotonic() + limit_s(timeout_s))
+        view = self._leader.view(time.monotonic() + limit_s(timeout_s))
         return [_row(view, member) for member in view.members]
 
     @checked(timeout_s=TIME_LIMIT)
@@ -239,7 +184,7 @@ class Members:
             wanted[:] = [new]
             return AddMember(member=Member(member_id=MemberId(new), directory_id=EMPTY_SLOT, voter=False))
 
-        self._change(change, change_deadline_s)
+        self._leader.change(change, change_deadline_s)
         self._fill(MemberId(wanted[0]), node, deadline, on_progress)
         return wanted[0]
 
@@ -263,7 +208,7 @@ class Members:
         """
         deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         while True:
-            view = self._view(deadline.at_s)
+            view = self._leader.view(deadline.at_s)
             moving = {member_id for move in view.moves for member_id in move}
             unfilled = [
                 member.member_id for member in view.members if not member.voter and member.member_id not in moving
@@ -272,7 +217,7 @@ class Members:
                 break
             self._fill(unfilled[0], None, deadline, on_progress)
         with printed_progress(self._group, on_progress, "", lambda: "the members are ready") as report:
-            self._wait_for_servers(deadline, report)
+            wait_for_servers(self._leader, deadline, report)
 
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
@@ -298,51 +243,18 @@ class Members:
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
         deadline, change_deadline_s = self._deadlines(timeout_s)
-        peers = self._voting_peers(self._view(change_deadline_s))
+        peers = self._leader.voting_peers(self._leader.view(change_deadline_s))
         machines = len({peer["node"] for peer in peers})
         spread = min(len(peers), machines + len(self._free_machines(peers, change_deadline_s)))
         with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
             if spread > machines:
-                self._annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s)
+                self._leader.annotate(
+                    lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s
+                )
                 ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
-                self._wait_for_spread(spread, deadline, report)
-            self._wait_for_servers(deadline, report)
+                wait_for_spread(self._leader, spread, deadline, report)
+            wait_for_servers(self._leader, deadline, report)
         return spread
-
-    def _wait_for_spread(self, spread: int, deadline: Deadline, report: Progress) -> None:
-        """Waits until the voters are on `spread` machines, and no member is moving."""
-        reported = ""
-        work: dict[MemberId, MemberWork] = {}
-        readiness = Readiness(self._group)
-        while True:
-            with _outcome_unknown_if(True):
-                view = self._view(deadline.at_s)
-            if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
-                return
-            joining = next((member for member in view.members if not member.voter), None)
-            sentence = "waiting for the keeper"
-            if joining is not None:
-                keeper = find_actor(keeper_name(self._group))
-                its_work = work.setdefault(joining.member_id, MemberWork(self._group, joining.member_id))
-                sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
-                # The keeper promotes the member only once it is ready.
-                if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline.at_s)):
-                    sentence += f"; {why}"
-            if sentence != reported:
-                report(sentence)
-            reported = sentence
-            time.sleep(FILL_POLL_S)
-            if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
-                advice = (
-                    _FIX_SERVER
-                    if is_failing
-                    else f"the store continues to move them; see {shell_command(self._group, 'member list')}"
-                )
-                raise MembershipError(
-                    f"the members of store {self._group!r} are not on {spread} machines yet ({reported}): {advice}",
-                    outcome="unknown",
-                    retryable=not is_failing,
-                )
 
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
@@ -358,9 +270,9 @@ class Members:
                 to form a majority.
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
-        member = self._find_member(member_id, deadline_s)
+        member = self._leader.find_member(member_id, deadline_s)
         self._stop_leading(member.member_id, deadline_s)
-        self._change(lambda view, _: self._removal(view, member, keep_slot=False), deadline_s)
+        self._leader.change(lambda view, _: self._removal(view, member, keep_slot=False), deadline_s)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
         while member.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
@@ -378,7 +290,7 @@ class Members:
             MembershipError: The member does not exist, is already a voter or has not caught up, or its slot is empty.
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
-        member = self._find_member(member_id, deadline_s)
+        member = self._leader.find_member(member_id, deadline_s)
         if member.directory_id is None:
             raise MembershipError(
                 f"cannot promote member {member_id}, because its slot is empty: wait until the store has started the "
@@ -393,7 +305,7 @@ class Members:
             voting = current is not None and current.voter and current.directory_id == directory_id
             return None if voting else Promote(directory_id=directory_id)
 
-        self._change(change, deadline_s)
+        self._leader.change(change, deadline_s)
 
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
@@ -427,9 +339,11 @@ class Members:
         """
         deadline, change_deadline_s = self._deadlines(timeout_s)
         self._require_node(node)
-        member = self._find_member(member_id, change_deadline_s)
+        member = self._leader.find_member(member_id, change_deadline_s)
         if member.voter:
-            _require_others(self._group, self._view(change_deadline_s), member)  # check before leadership is moved
+            _require_others(
+                self._group, self._leader.view(change_deadline_s), member
+            )  # check before leadership is moved
             self._stop_leading(member.member_id, deadline.at_s)
             change_deadline_s = min(deadline.at_s, time.monotonic() + TIMEOUT_S)
 
@@ -439,10 +353,12 @@ class Members:
                     _require_others(self._group, view, member)  # another replacement may have begun since
                 return wanted
 
-            self._change(change, change_deadline_s)
+            self._leader.change(change, change_deadline_s)
         # Only now, or the keeper might begin to move this very member.
-        with _outcome_unknown_if(member.voter):
-            self._annotate(lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline.at_s)
+        with outcome_unknown_if(member.voter):
+            self._leader.annotate(
+                lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline.at_s
+            )
         self._fill(member.member_id, node, deadline, on_progress)
 
     @checked(timeout_s=TIME_LIMIT)
@@ -463,17 +379,17 @@ class Members:
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
         while True:
-            view = self._view(deadline_s)
+            view = self._leader.view(deadline_s)
             if to is not None and view.leader == to:
                 return to
-            if to is not None and not self._find_member(to, deadline_s).voter:
+            if to is not None and not self._leader.find_member(to, deadline_s).voter:
                 raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
-            successor = self._wait_for_successor(view, to, deadline_s)
-            ended = self._ask_leader(view, partial(TransferRequested, to=successor))
+            successor = wait_for_successor(self._leader, view, to, deadline_s)
+            ended = self._leader.ask(view, partial(TransferRequested, to=successor))
             if isinstance(ended, NotLeader):  # the leader has just stopped
                 ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
             if isinstance(ended, TransferEnded) and ended.done:
-                leader = int(self._leader_after(view, deadline_s))
+                leader = int(self._leader.next_leader(view, deadline_s))
                 if to is None or leader == to:
                     return leader
                 if time.monotonic() <= deadline_s:
@@ -496,7 +412,7 @@ class Members:
                     outcome="not_done",
                 )
 
-    # -- asking -------------------------------------------------------------------------------------------------------
+    # -- steps of the calls -------------------------------------------------------------------------------------------
 
     def _deadlines(self, timeout_s: float | UseDefault | None) -> tuple[Deadline, float]:
         """Returns the deadlines of the whole call and of its first change. The first change gets less time, because it
@@ -535,107 +451,6 @@ class Members:
             )
         return usable
 
-    def _voting_peers(self, view: Membership) -> Sequence[PeerRow]:
-        """Returns the status of each voter that answers."""
-        rows = ask_members(self._group, [member.member_id for member in view.members if member.voter], ASK_TIMEOUT_S)
-        return [row.peer for row in rows if row.peer is not None]
-
-    def _annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
-        """Commits the annotations that `update` returns for the current annotations."""
-
-        def change(view: Membership, _: bool) -> Change | None:
-            current = Annotations.decode(view.annotations)
-            return None if update(current) == current else update(current).as_change()
-
-        self._change(change, deadline_s)
-
-    def _view(self, deadline_s: float) -> Membership:
-        """Returns the configuration from a leader that a majority confirms. Raises `NoLeader`, `UnknownStore`."""
-        while True:
-            peers = peers_of(self._group)
-            if not members_with_actors(self._group) and find_actor(keeper_name(self._group)) is None:
-                raise unknown_store(self._group)
-            view = ask_membership(peers)
-            if view is not None:
-                return view
-            if time.monotonic() > deadline_s:
-                raise NoLeader(
-                    f"store {self._group!r} has no leader that a majority confirms, so its members cannot be listed "
-                    f"or changed: check the members with {shell_command(self._group, 'status')}, and run "
-                    f"{shell_command(self._group, 'recover')} if a majority is lost permanently"
-                )
-            time.sleep(POLL_S)
-
-    def _find_member(self, member_id: int, deadline_s: float) -> MemberView:
-        member = self._view(deadline_s).member(member_id)
-        if member is None:
-            raise MembershipError(
-                f"store {self._group!r} has no member {member_id}: see {shell_command(self._group, 'member list')} "
-                "for the valid ids"
-            )
-        return member
-
-    def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
-        """Returns the leader's answer, or None if the outcome is unknown."""
-        note_change()
-        answer: Answer | NotLeader | None = ask(
-            peer_name(self._group, view.leader),
-            "ask",
-            question,
-            TRANSFER_TIMEOUT_S,
-            timeout_s=TRANSFER_TIMEOUT_S + 1.0,
-        )
-        return answer
-
-    def _change(self, change: Callable[[Membership, bool], Change | None], deadline_s: float) -> None:
-        """Requests changes until `change` returns None for a committed configuration.
-
-        Each round reads the configuration, calls `change(view, may_be_done)` for the change that is still needed, and
-        sends that change. `may_be_done` says whether an earlier request may have taken effect. The leader may:
-
-        - accept the request: the next rounds wait for its commit, and `change` then returns None;
-        - reject it for a transient reason (`PASSING`): the next round asks again;
-        - reject it for any other reason: this method raises `MembershipError`;
-        - not answer: the next round's configuration shows whether the change was made.
-        """
-        why = "another change is not committed yet"
-        was_unanswered = False
-        # For `change`: the latest request was accepted, or any request went unanswered.
-        may_be_done = False
-        # For an error's outcome: any request was not rejected. This is never reset, because a deposed leader may be
-        # elected again, and commit what it appended.
-        may_be_logged = False
-        while True:
-            with _outcome_unknown_if(may_be_logged):
-                view = self._view(deadline_s)
-                wanted = change(view, may_be_done)
-            if view.committed:
-                if wanted is None:
-                    return
-                answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=wanted))
-                if isinstance(answer, NotLeader):  # the leader has just stopped
-                    answer = ChangeRejected(question_id=0, reason=ChangeRejection.NOT_LEADER, leader=None)
-                may_be_logged = may_be_logged or not isinstance(answer, ChangeRejected)
-                if isinstance(answer, ChangeStarted):
-                    may_be_done = True
-                    continue
-                if isinstance(answer, ChangeRejected):
-                    if answer.reason not in PASSING:
-                        with _outcome_unknown_if(may_be_logged):
-                            reject(self._group, answer.reason)
-                    why, may_be_done = answer.reason.value, was_unanswered
-                else:
-                    why, may_be_done, was_unanswered = "the leader did not answer", True, True
-            if time.monotonic() > deadline_s:
-                outcome = "the change may still take effect" if may_be_logged else "nothing was changed"
-                raise MembershipError(
-                    f"the members of store {self._group!r} could not be changed in time ({why}), and {outcome}: check "
-                    f"{shell_command(self._group, 'member list')}, and try again",
-                    outcome="unknown" if may_be_logged else "not_done",
-                    retryable=True,
-                )
-            time.sleep(POLL_S)
-
     def _removal(self, view: Membership, wanted: MemberView, *, keep_slot: bool) -> Change | None:
         """Returns the change that removes `wanted`, or None if it is already gone."""
         current = view.member(wanted.member_id)
@@ -662,145 +477,18 @@ class Members:
     def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
         """Tries to move leadership away from a member that is about to be removed. A leader that removes itself leaves
         its clients without an answer."""
-        view = self._view(deadline_s)
+        view = self._leader.view(deadline_s)
         if view.leader == member_id:
-            self._wait_for_successor(view, None, deadline_s)  # without one, the removal would begin an outage
+            wait_for_successor(self._leader, view, None, deadline_s)  # without one, the removal would begin an outage
             try:
                 self.move_leader(timeout_s=TRANSFER_TIMEOUT_S)
             except (TransferFailed, NoLeader):
                 return  # the leader will remove itself, or reject the removal because it is the last voter
 
-    def _wait_for_successor(self, view: Membership, to: int | None, deadline_s: float) -> DirectoryId | None:
-        """Returns the directory of the voter `to`, or else of the best voter but the leader, once that voter is ready.
-
-        Does not wait if all candidates are down: the leader will reject the transfer, and say why. Raises
-        `TransferFailed` at the deadline.
-        """
-        leader, commit_index = view.leader, view.commit_index
-        readiness = Readiness(self._group)
-        while True:
-            voters = [each for each in view.members if each.voter and each.member_id != leader]
-            voters = [each for each in voters if to in (None, each.member_id)]
-            voters.sort(key=lambda each: (each.lag, each.silent_ms))
-            reasons = []
-            for voter in (each for each in voters if not each.is_down):
-                if (why := readiness.why_not(voter.member_id, commit_index, deadline_s)) is None:
-                    return voter.directory_id
-                reasons.append(f"member {voter.member_id}: {why}")
-            if not reasons:
-                return voters[0].directory_id if voters else None
-            if time.monotonic() > deadline_s:
-                raise TransferFailed(
-                    f"member {leader} still leads store {self._group!r}, because no successor could serve clients yet "
-                    f"({'; '.join(reasons)}): fix a server that fails, or wait for a slow one with a larger timeout_s",
-                    outcome="not_done",
-                )
-            time.sleep(POLL_S)
-            view = self._view(deadline_s)
-
-    def _leader_after(self, before: Membership, deadline_s: float) -> MemberId:
-        """Waits for a leader of a later term than that of `before`, and returns its id."""
-        with _outcome_unknown_if(True):
-            while (view := self._view(deadline_s)).term <= before.term:
-                time.sleep(POLL_S)
-        return view.leader
-
-    # -- the keeper's part --------------------------------------------------------------------------------------------
-
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
         with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
-            self._wait_for_voter(member_id, node, deadline, report)
-            self._wait_for_servers(deadline, report, member_id)
-
-    def _wait_for_voter(self, member_id: MemberId, node: str | None, deadline: Deadline, report: Progress) -> None:
-        """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
-        request."""
-        reported = ""
-        work = MemberWork(self._group, member_id)
-        while True:
-            with _outcome_unknown_if(True):
-                member = self._find_member(member_id, deadline.at_s)
-            if member.voter:
-                return
-            keeper = find_actor(keeper_name(self._group))
-            problem = _NO_KEEPER if keeper is None else None
-            if keeper is not None and member.directory_id is None:
-                note_change()
-                problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
-            sentence = _note_progress(member, work, deadline, problem)
-            if sentence != reported:
-                report(sentence)
-            reported = sentence
-            time.sleep(FILL_POLL_S)
-            if deadline.has_passed:
-                raise MembershipError(
-                    f"member {member_id} of store {self._group!r} is not a voter yet, and the timeout has passed "
-                    f"({reported}): the store continues to add it; follow the progress with "
-                    f"{shell_command(self._group, 'member list')}",
-                    outcome="unknown",
-                    retryable=True,
-                )
-
-    def _wait_for_servers(self, deadline: Deadline, report: Progress, new: MemberId | None = None) -> None:
-        """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
-        reported = ""
-        work = MemberWork(self._group, new)
-        readiness = Readiness(self._group)
-        with _outcome_unknown_if(True):
-            commit_index = self._view(deadline.at_s).commit_index
-        ready: set[DirectoryId | None] = set()
-        while True:
-            with _outcome_unknown_if(True):
-                if new is None:
-                    voters = [each for each in self._view(deadline.at_s).members if each.voter and not each.is_down]
-                else:
-                    voters = [self._find_member(new, deadline.at_s)]
-            if (member := next((each for each in voters if each.directory_id not in ready), None)) is None:
-                return
-            if (why := readiness.why_not(member.member_id, commit_index, deadline.at_s)) is None:
-                ready.add(member.directory_id)
-                continue
-            sentence = f"waiting for member {member.member_id}: {work.poll(deadline) or why}"
-            if sentence != reported:
-                report(sentence)
-            reported = sentence
-            if (is_failing := why.startswith(KEEPS_FAILING)) or deadline.has_passed:
-                advice = _FIX_SERVER if is_failing else "to keep waiting, call `wait_for_all`, not `add` or `replace`"
-                raise MembershipError(
-                    f"member {member.member_id} of store {self._group!r} votes, but cannot serve clients yet ({why}): "
-                    + advice,
-                    outcome="unknown",
-                    retryable=new is None and not is_failing,
-                )
-            time.sleep(POLL_S)
-
-
-def _note_progress(member: MemberView, work: MemberWork, deadline: Deadline, problem: str | None) -> str:
-    """Notes a joining member's progress in `deadline`, and describes it. `problem` says why its slot is still empty."""
-    if member.directory_id is None:
-        return f"starting member {member.member_id}: {problem or 'creating an empty data directory'}"
-    detail = "no reply to the leader yet"
-    if member.lag is not None:
-        # Only a smaller lag is progress: a member that receives entries more slowly than clients write never votes.
-        deadline.note((member.member_id, "lag"), -member.lag)
-        detail = f"{member.lag} entries behind"
-    if line := work.poll(deadline):
-        detail += f"; {line}"
-    return f"replicating to member {member.member_id}: {detail}"
-
-
-def change_settings(group: str, settings: Mapping[str, float], deadline_s: float) -> None:
-    """Commits these `DYNAMIC_SETTINGS` to the group's log, from where its keeper reads them. Raises
-    `StartTimeout`."""
-    try:
-        Members(group)._annotate(
-            lambda current: replace(current, settings={**current.settings, **settings}), deadline_s
-        )
-    except MembershipError as failure:
-        raise StartTimeout(
-            f"store {group!r} runs, but has not confirmed the new {' and '.join(settings)} in time ({failure})"
-        ) from failure
-    ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
+            wait_for_voter(self._leader, member_id, node, deadline, report)
+            wait_for_servers(self._leader, deadline, report, member_id)
 
 
 def _row(view: Membership, member: MemberView) -> MemberRow:
@@ -824,17 +512,3 @@ def _require_others(group: str, view: Membership, replaced: MemberView) -> None:
             f"too few voters would remain: wait until member {joining_ids[0]} votes (see "
             f"{shell_command(group, 'member list')}), or remove that member"
         )
-
-
-@contextmanager
-def _outcome_unknown_if(may_be_done: bool) -> Iterator[None]:
-    """Gives an error the outcome "unknown" if the leader may already have accepted the change."""
-    try:
-        yield
-    except (MembershipError, UnknownStore) as failure:
-        if not may_be_done:
-            raise
-        kind = NoLeader if isinstance(failure, UnknownStore) else type(failure)
-        raise kind(
-            f"{failure}; the requested change may already have taken effect", outcome="unknown", **failure.details
-        ) from failure

@@ -12,6 +12,7 @@ import pytest
 
 from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller import membership
+from raft_actors.cluster.caller.leader import GroupLeader
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.readiness import Readiness
 from raft_actors.cluster.deadline import Deadline
@@ -45,7 +46,7 @@ def loading(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     return members
 
 
-class Leader(Members):
+class Leader(Members, GroupLeader):
     """A group whose leader does what is asked at once, unless `going_wrong` says otherwise for the next requests.
 
     "lost": done, and no answer. "never": not done, and no answer. "ended": its peer has stopped. A `ChangeRejection`:
@@ -53,7 +54,7 @@ class Leader(Members):
     """
 
     def __init__(self, members: Configuration) -> None:
-        self._group = "g"
+        self._group = self.group = "g"
         self.members = members
         self.index = 5
         self.asked: list[Change] = []
@@ -61,12 +62,16 @@ class Leader(Members):
         self.filled: list[int] = []
         self.looks = 0
 
+    @property
+    def _leader(self) -> GroupLeader:
+        return self
+
     def make(self, change: Change) -> None:
         following = after_change(self.members, change)
         assert isinstance(following, Configuration), following
         self.members, self.index = following, self.index + 1
 
-    def _view(self, deadline_s: float) -> Membership:
+    def view(self, deadline_s: float) -> Membership:
         self.looks += 1
         members = tuple(
             MemberView(
@@ -90,7 +95,7 @@ class Leader(Members):
             annotations=self.members.annotations,
         )
 
-    def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
+    def ask(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
         asked = question(question_id=1, now_ms=0)
         assert isinstance(asked, ChangeRequested)
         made_for, change = asked.made_for, asked.change
@@ -130,10 +135,10 @@ class Moving(Leader):
         self.leaders = [*leaders]
         self.transfers = 0
 
-    def _view(self, deadline_s: float) -> Membership:
-        return replace(super()._view(deadline_s), leader=MemberId(self.leaders[0]), term=Term(1 + self.transfers))
+    def view(self, deadline_s: float) -> Membership:
+        return replace(super().view(deadline_s), leader=MemberId(self.leaders[0]), term=Term(1 + self.transfers))
 
-    def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | None:
+    def ask(self, view: Membership, question: Callable[..., Question]) -> Answer | None:
         asked = question(question_id=1, now_ms=0)
         assert isinstance(asked, TransferRequested)
         self.target = asked.to
@@ -145,7 +150,8 @@ class Moving(Leader):
 @pytest.fixture(autouse=True)
 def nothing_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "members_with_actors", lambda group: [])
-    monkeypatch.setattr(membership, "POLL_S", 0.001)
+    for module in ("membership", "leader", "member_waits"):
+        monkeypatch.setattr(f"raft_actors.cluster.caller.{module}.POLL_S", 0.001)
 
 
 def three() -> Leader:
@@ -347,14 +353,14 @@ class TestAMajorityThatIsLost:
 
     @staticmethod
     def outcome(leader: Leader, is_lost: Callable[[], object], call: Callable[[], object]) -> str:
-        view = leader._view
+        view = leader.view
 
         def view_until_lost(deadline_s: float) -> Membership:
             if is_lost():
                 raise NoLeader("no majority")
             return view(deadline_s)
 
-        leader._view = view_until_lost  # type: ignore[method-assign]
+        leader.view = view_until_lost  # type: ignore[method-assign]
         with pytest.raises(NoLeader) as failure:
             call()
         return failure.value.outcome
@@ -430,7 +436,7 @@ class Crowded(Leader):
     def target_spread(self) -> int:
         return Annotations.decode(self.members.annotations).target_spread
 
-    def _voting_peers(self, view: Membership) -> Any:
+    def voting_peers(self, view: Membership) -> Any:
         return [{"node": f"w{at}" if 0 < at < self.target_spread else "head", "goes_with": None} for at in range(3)]
 
 

@@ -14,7 +14,16 @@ import pytest
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster import deadline, nodes
-from raft_actors.cluster.caller import backup, first_write, member_work, membership, readiness, shutdown
+from raft_actors.cluster.caller import (
+    backup,
+    first_write,
+    leader,
+    member_waits,
+    member_work,
+    membership,
+    readiness,
+    shutdown,
+)
 from raft_actors.cluster.caller.member_work import BYTE_COUNTERS, MemberWork
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.phases import CHECKING_ARCHIVE, STARTING_MEMBERS, PhaseReporter
@@ -41,7 +50,7 @@ class SlowMember:
         self.server_at: Callable[[int], Any] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
-        for module in (deadline, member_work, first_write, membership, readiness, backup):
+        for module in (deadline, member_work, first_write, membership, leader, member_waits, readiness, backup):
             self.patch(module, time=SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
         self.patch(
             member_work,
@@ -114,9 +123,10 @@ class SlowMember:
             learner.is_down = self.now_s >= self.down_at_s
             return SimpleNamespace(members=[learner], moves=(), commit_index=9, member=lambda _: learner)
 
-        self.patch(membership, require_ray=lambda: None, find_actor=lambda _: None)
+        self.patch(membership, require_ray=lambda: None)
+        self.patch(member_waits, find_actor=lambda _: None)
         self.patch(readiness, ask=lambda *_, **__: (row := self.server_at(self.now_s)) and {"failure_count": 0, **row})
-        self.patch(membership.Members, _view=view)
+        self.patch(leader.GroupLeader, view=view)
         membership.Members("g").wait_for_all(timeout_s=timeout_s, on_progress=self.lines.append)
 
 
