@@ -30,8 +30,8 @@ from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.analysis.wording import counted
 from raft_actors.cluster.nodes import supply_nodes
-from raft_actors.cluster.packages import with_packages
-from raft_actors.cluster.record_dir import make_run_directory, warn_of_foreign_owner
+from raft_actors.cluster.recording.record_dir import make_run_directory, warn_of_foreign_owner
+from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.failures import last_line
 from raft_actors.common.system import cpu_count, require_supported_system
 from raft_actors.kv.cli.bench_faults import Experiment, Recorded, Setup

@@ -28,7 +28,6 @@ import ray
 from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.annotations import REPAIRS_STOPPED
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.caller.status import (
@@ -46,7 +45,8 @@ from raft_actors.cluster.caller.status import (
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey_from_job
-from raft_actors.cluster.open_run import recording_problem
+from raft_actors.cluster.recording.open_run import recording_problem
+from raft_actors.cluster.settings.annotations import REPAIRS_STOPPED
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.preflight import require_calls
 from raft_actors.common.system import sync_data, system_risk

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rich.live import Live
     from rich.table import Table
 
-    from raft_actors.cluster.actors import MemberAnswers
+    from raft_actors.cluster.members.actors import MemberAnswers
 
 QUANTILES: Final = {0.5: 1, 0.99: 100}
 """The quantiles shown, each with the number of requests that it needs: with fewer, a p99 is a guess."""
@@ -60,8 +60,8 @@ class Sample(NamedTuple):
 
 def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
     """Adds a row for each voter that has no actor. Otherwise two running members of three would be shown as 2/2."""
-    from raft_actors.cluster.actors import MemberAnswers
     from raft_actors.cluster.caller.status import status_of, with_missing_members
+    from raft_actors.cluster.members.actors import MemberAnswers
 
     present = {int(row.member_id): row for row in rows}
     ids = (MemberId(status.id) for status in with_missing_members(list(map(status_of, rows)), {}))

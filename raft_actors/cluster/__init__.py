@@ -1,11 +1,21 @@
 """Starts, finds, supervises and stops groups of Raft peers on a Ray cluster.
 
-Each folder holds the code of one kind of process, and imports only from the lines below its own:
+The first three folders each hold the code of one kind of process, and import only from the lines below their own:
 
     caller/     the driver, task or actor that starts, changes, backs up or stops a group
     keeper/     the actor that supervises a group
     restore/    the short-lived actors that write a new cluster's first data directory
-    *.py        what several of these processes share, and the actor that records a run (recorder.py)
+
+These processes share the rest:
+
+    members/    places, creates and finds the members' actors
+    recording/  the directory of a recorded run
+    settings/   the options of a start, and the settings that a group stores
+    shipping/   brings the packages to the nodes that lack them
+    *.py        the nodes, and the deadline and phases of a long call
+
+nodes.py and recorder.py cannot move into a folder. Stored pickles name the first, and Ray imports the second when a
+process looks up a running recorder, even one of an earlier release.
 """
 
 from __future__ import annotations

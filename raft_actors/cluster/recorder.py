@@ -33,14 +33,14 @@ from raft_actors.client.remote_recorder import (
     closing_recorders,
     decode_forwarded,
 )
-from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.job_environment import call_outside_job
+from raft_actors.cluster.members.actors import peers_of
 from raft_actors.cluster.nodes import pin_here
-from raft_actors.cluster.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
-from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.cluster.phases import RUN_RECORDED
-from raft_actors.cluster.record_dir import make_run_directory
+from raft_actors.cluster.recording.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
+from raft_actors.cluster.recording.record_dir import make_run_directory
+from raft_actors.cluster.shipping.job_environment import call_outside_job
+from raft_actors.cluster.shipping.packages import supply, with_packages
 from raft_actors.common.failures import last_line
 from raft_actors.common.system import SYNC_DATA_CALL
 from raft_actors.config import RECORD_BYTES_MAX

@@ -21,11 +21,11 @@ from ray.exceptions import RayError
 from raft_actors.backends import backend_of
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import limit_s
-from raft_actors.cluster.actors import packed
 from raft_actors.cluster.caller.lifecycle import member_rows
-from raft_actors.cluster.job_environment import environment_advice
+from raft_actors.cluster.members.actors import packed
 from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
-from raft_actors.cluster.packages import with_packages
+from raft_actors.cluster.shipping.job_environment import environment_advice
+from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
 from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.common.closing import Closing

@@ -33,7 +33,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors.client.timeouts import finite_s, limit_s
-from raft_actors.cluster.actors import from_fragments
+from raft_actors.cluster.members.actors import from_fragments
 from raft_actors.cluster.recorder import count_injector
 from raft_actors.common.process import switch_threads_often
 from raft_actors.core.types import MemberId

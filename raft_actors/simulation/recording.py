@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.client.spans import record_unfinished
-from raft_actors.cluster.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
+from raft_actors.cluster.recording.record_dir import make_record_dir, unwritable, warn_of_foreign_owner
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RunError
 from raft_actors.peer.environment import METHODS

@@ -24,8 +24,8 @@ from typing import Final, TypeVar
 import ray
 
 from raft_actors import kv
-from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.caller.status import MemberStatus
+from raft_actors.cluster.members.actors import peers_of
 from raft_actors.kv.cli.demo_setup import fresh_directory
 from raft_actors.kv.cli.doctor import examine
 from tests.campaigns import Campaign, Finding, Options, UnitResult

@@ -2,7 +2,7 @@
 
 Ray unpickles an actor's class in the actor's process, and in every process that gets a handle. A durable class refers
 to raft-actors. So the creator stores the package's files on Ray's head, and the first step of the class's pickle
-installs them where they are missing (cluster/release.py).
+installs them where they are missing (cluster/shipping/release.py).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _CallOnLoad:
 
 def with_installer(cls: type) -> object:
     """Returns an object that is unpickled as `cls`, after any missing package has been installed."""
-    from raft_actors.cluster import release  # noqa: PLC0415 - only a creator needs it, and it slows every start
+    from raft_actors.cluster.shipping import release  # noqa: PLC0415 - only a creator needs it, and it slows every start
 
     install = _CallOnLoad(release.installer(release.upload()))
     # Unpickling evaluates `(install(), cls)[1]`, so the installer runs before the class is unpickled.

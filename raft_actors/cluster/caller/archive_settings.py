@@ -16,8 +16,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.cluster.actors import ask_membership, peers_of, peers_were_made_with
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.members.actors import ask_membership, peers_of, peers_were_made_with
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.events import ChangeRequested
 from raft_actors.errors import StartTimeout, Superseded

@@ -23,7 +23,6 @@ from typing import Any, Final
 from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.application.snapshot_transfer import read_snapshot
-from raft_actors.cluster.actors import MemberAnswers, peers_of
 from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
 from raft_actors.cluster.caller.lost_files import SNAPSHOT_S_MAX
@@ -31,9 +30,10 @@ from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import first_nodes, unexpanded_roots
+from raft_actors.cluster.members.actors import MemberAnswers, peers_of
+from raft_actors.cluster.members.placement import takes
 from raft_actors.cluster.nodes import NodeReport, live_nodes, options_for_node, pin_to_labels, survey_from_job
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import takes
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.failures import last_line
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId

@@ -15,11 +15,12 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.cluster.actors import ask_membership, peers_of
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.restoring import STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.members.actors import ask_membership, peers_of
+from raft_actors.cluster.members.placement import directories_by_member
 from raft_actors.cluster.nodes import (
     FoundDirectory,
     NodeReport,
@@ -29,8 +30,7 @@ from raft_actors.cluster.nodes import (
     options_for_node,
     survey_from_job,
 )
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import directories_by_member
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import PeerFailed, RecoveryRejected, UnknownStore

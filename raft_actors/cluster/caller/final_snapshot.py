@@ -24,7 +24,7 @@ from raft_actors.application.actor import ServerRow
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.flushing import CLOSED_S, FLUSH_TIMEOUT_S
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.members.placement import members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import answers_of, begin

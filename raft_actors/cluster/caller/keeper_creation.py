@@ -16,21 +16,21 @@ from typing import Any, Final
 
 import ray
 
-from raft_actors.cluster import release
-from raft_actors.cluster.actors import (
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.members.actors import (
     from_fragments,
     packed,
 )
-from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.job_environment import call_outside_job
-from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
 from raft_actors.cluster.nodes import preferably_on_the_head, prepare_probes, usable_node_ids
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.packages import Package, all_nodes_have, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import (
     STARTING_KEEPER,
     PhaseReporter,
 )
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.shipping import release
+from raft_actors.cluster.shipping.job_environment import call_outside_job
+from raft_actors.cluster.shipping.packages import Package, all_nodes_have, environment_for_keeper, packages_of
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout

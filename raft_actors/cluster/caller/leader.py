@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NoReturn
 
-from raft_actors.cluster.actors import ask_members, ask_membership, members_with_actors, peers_of
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.members.actors import ask_members, ask_membership, members_with_actors, peers_of
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted
 from raft_actors.core.events import (
     Change,

@@ -4,9 +4,9 @@ The *keeper* is the named actor that creates and supervises a group's members (k
 actor only, so concurrent starts of one group share one keeper. This code runs in any driver, task or actor. It also
 lists the running groups and asks their members for their status.
 
-`_start_or_attach` is the main loop. Each poll returns a `StartProgress` (cluster/options.py). The loop ends when the
-group has started, the keeper rejects the start, failures persist (`Blocked`), or the deadline passes. If the keeper
-exits meanwhile, `start_group` begins again with a new keeper. first_write.py then completes the start.
+`_start_or_attach` is the main loop. Each poll returns a `StartProgress` (cluster/settings/options.py). The loop ends
+when the group has started, the keeper rejects the start, failures persist (`Blocked`), or the deadline passes. If the
+keeper exits meanwhile, `start_group` begins again with a new keeper. first_write.py then completes the start.
 """
 
 from __future__ import annotations
@@ -23,13 +23,6 @@ from ray.exceptions import RayActorError, RuntimeEnvSetupError
 
 from raft_actors._version import __version__
 from raft_actors.client.discovery import RunningOptions, check_version
-from raft_actors.cluster.actors import (
-    MemberAnswers,
-    ask_members,
-    members_with_actors,
-    peers_of,
-    peers_were_made_with,
-)
 from raft_actors.cluster.caller.keeper_creation import could_not_be_made, create_keeper
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.caller.shutdown import end_keeper
@@ -37,7 +30,14 @@ from raft_actors.cluster.caller.unused_arguments import unused_code, unused_requ
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import nothing_to_recover_from
 from raft_actors.cluster.keeper.advice import machine_stopped_advice
-from raft_actors.cluster.options import DYNAMIC_SETTINGS, IN_THE_LOG, Began, GroupOptions, StartProgress, differences
+from raft_actors.cluster.members.actors import (
+    MemberAnswers,
+    ask_members,
+    members_with_actors,
+    peers_of,
+    peers_were_made_with,
+)
+from raft_actors.cluster.members.placement import members_named
 from raft_actors.cluster.phases import (
     AWAITING_NODES,
     RECOVERING,
@@ -47,8 +47,15 @@ from raft_actors.cluster.phases import (
     SUPERVISING,
     PhaseReporter,
 )
-from raft_actors.cluster.placement import members_named
-from raft_actors.cluster.record_dir import check_record_dir
+from raft_actors.cluster.recording.record_dir import check_record_dir
+from raft_actors.cluster.settings.options import (
+    DYNAMIC_SETTINGS,
+    IN_THE_LOG,
+    Began,
+    GroupOptions,
+    StartProgress,
+    differences,
+)
 from raft_actors.common.failures import last_line
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId

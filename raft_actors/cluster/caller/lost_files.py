@@ -14,9 +14,9 @@ import ray
 from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.client.timeouts import UseDefault
-from raft_actors.cluster.actors import ask_membership
 from raft_actors.cluster.caller.member_work import MemberWork
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.members.actors import ask_membership
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError

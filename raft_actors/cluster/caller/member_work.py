@@ -17,8 +17,8 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raft_actors.cluster.actors import members_with_actors
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.members.actors import members_with_actors
 from raft_actors.cluster.nodes import bytes_being_read
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId

@@ -19,7 +19,6 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
-from raft_actors.cluster.actors import members_with_actors
 from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, TRANSFER_TIMEOUT_S, GroupLeader, outcome_unknown_if
 from raft_actors.cluster.caller.member_waits import (
     Progress,
@@ -30,8 +29,9 @@ from raft_actors.cluster.caller.member_waits import (
 )
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.deadline import Deadline, total_limit_s
+from raft_actors.cluster.members.actors import members_with_actors
+from raft_actors.cluster.members.placement import names
 from raft_actors.cluster.nodes import live_nodes, survey_from_job
-from raft_actors.cluster.placement import names
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority

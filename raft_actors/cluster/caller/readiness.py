@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from raft_actors.cluster.descriptions import is_ready
+from raft_actors.cluster.members.descriptions import is_ready
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import ask
 from raft_actors.network.names import server_name

@@ -19,9 +19,9 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
-from raft_actors.cluster.job_environment import environment_advice
 from raft_actors.cluster.nodes import own_variables, supply_nodes
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.shipping.job_environment import environment_advice
 from raft_actors.common.failures import last_line
 from raft_actors.errors import AlreadyExists, RaftActorsError, RecoveryRejected
 from raft_actors.network.actors import ACTOR_DOWN, IN_NO_GROUP, answer_of, begin, create_or_find, get

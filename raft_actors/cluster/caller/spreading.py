@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from raft_actors.cluster.caller.status import MemberStatus, voters_of
+from raft_actors.cluster.members.placement import best_node, shared_machines, zone_of, zone_with_majority
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.placement import best_node, shared_machines, zone_of, zone_with_majority
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import shell_command

@@ -23,8 +23,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
-from raft_actors.cluster.actors import MemberAnswers
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
     KEEPER_TIMEOUT_S,
@@ -33,11 +31,13 @@ from raft_actors.cluster.caller.lifecycle import (
     members_failed,
     waited_for,
 )
-from raft_actors.cluster.descriptions import SILENT
-from raft_actors.cluster.memory import memory_kill
-from raft_actors.cluster.open_run import recording_problem
-from raft_actors.cluster.options import StartProgress
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.members.actors import MemberAnswers
+from raft_actors.cluster.members.descriptions import SILENT
+from raft_actors.cluster.members.memory import memory_kill
+from raft_actors.cluster.members.placement import members_named
+from raft_actors.cluster.recording.open_run import recording_problem
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import StartProgress
 from raft_actors.common.clock import TimeLimit
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId

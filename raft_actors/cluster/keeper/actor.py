@@ -25,18 +25,18 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.discovery import RunningOptions
-from raft_actors.cluster import release
-from raft_actors.cluster.actors import (
-    kill_if_node_is_gone,
-)
 from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.supervisor import Supervisor
+from raft_actors.cluster.members.actors import (
+    kill_if_node_is_gone,
+)
 from raft_actors.cluster.nodes import group_resource
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.packages import OURS, supply_from
-from raft_actors.cluster.repetition import origin_in
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.settings.repetition import origin_in
+from raft_actors.cluster.shipping import release
+from raft_actors.cluster.shipping.packages import OURS, supply_from
 from raft_actors.common.process import niceness
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import (

@@ -23,10 +23,10 @@ import math
 from collections.abc import Sequence
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.annotations import REPAIRS_STOPPED, Annotations, DiskRepairs
 from raft_actors.cluster.keeper import bad_disks
 from raft_actors.cluster.keeper.state import Answers, KeeperState
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.members.placement import members_named
+from raft_actors.cluster.settings.annotations import REPAIRS_STOPPED, Annotations, DiskRepairs
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.network.names import shell_command

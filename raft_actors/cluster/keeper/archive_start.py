@@ -34,22 +34,23 @@ from typing import Any, Final, NamedTuple
 from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.archive.starting import Action, LocalData, Survivor
-from raft_actors.cluster import placement, repetition
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.state import ReplacedMajority
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import (
     NOT_READ,
     NodeReport,
     RayNode,
     pin_in_words,
 )
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.decision import Decision
+from raft_actors.cluster.settings import repetition
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member

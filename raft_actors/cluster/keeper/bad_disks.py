@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.cluster.annotations import Annotations, DiskRepairs
-from raft_actors.cluster.descriptions import Descriptions
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.members.descriptions import Descriptions
+from raft_actors.cluster.settings.annotations import Annotations, DiskRepairs
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
 from raft_actors.peer.disk_faults import DiskFault
@@ -26,7 +26,7 @@ from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState
 
 if TYPE_CHECKING:
-    from raft_actors.cluster.actors import Actors
+    from raft_actors.cluster.members.actors import Actors
 
 LASTING_S: Final = 60.0
 """Seconds for which a disk must be failing or stuck. A network disk that only fails over is usually back by then."""

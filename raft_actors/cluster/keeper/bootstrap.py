@@ -13,10 +13,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import admission, plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
+from raft_actors.cluster.members import placement
 from raft_actors.cluster.nodes import NodeReport
 from raft_actors.protocol.entries import encode_genesis
 

@@ -15,15 +15,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NoReturn
 
-from raft_actors.cluster import keeper, placement
+from raft_actors.cluster import keeper
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.reconciler import Reconciler, no_repairs
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.state import ActorList, Answers, KeeperState
 from raft_actors.cluster.keeper.surveying import NodeSurveyor
+from raft_actors.cluster.members import placement
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import DirectoryId, MemberId

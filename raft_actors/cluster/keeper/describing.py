@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.records import SettingsRecord
 from raft_actors.cluster.keeper.state import Answers, Health, KeeperState
+from raft_actors.cluster.members.descriptions import Descriptions
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.types import MemberId
 from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import decode_genesis

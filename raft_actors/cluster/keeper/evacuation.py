@@ -7,11 +7,11 @@ makes member 2 transfer leadership, close its log and exit, before the machine i
 
 from __future__ import annotations
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.descriptions import ALIVE
 from raft_actors.cluster.keeper import plan, repairs
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.descriptions import ALIVE
 from raft_actors.core.types import DirectoryId, MemberId
 
 

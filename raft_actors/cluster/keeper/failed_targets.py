@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.descriptions import Descriptions
+from raft_actors.cluster.members.actors import Actors
+from raft_actors.cluster.members.descriptions import Descriptions
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerState

@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import admission, plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NodeReport, pin_to_address
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import Held
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.storage.inspection import Holds
 

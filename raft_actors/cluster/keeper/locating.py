@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import describing, surveying
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, SearchResult
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NodeReport, RayNode
-from raft_actors.cluster.placement import Held
 from raft_actors.core.entries import Member
 from raft_actors.storage.inspection import Holds
 

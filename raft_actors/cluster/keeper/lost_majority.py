@@ -12,7 +12,7 @@ from typing import Final
 
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.state import Answers, KeeperState
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.members.placement import members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 

@@ -31,7 +31,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raft_actors.cluster.descriptions import ALIVE, SILENT, Descriptions, is_ready
+from raft_actors.cluster.members.descriptions import ALIVE, SILENT, Descriptions, is_ready
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
@@ -354,7 +354,7 @@ class LivenessTracker:
 
 
 class ReadinessTracker:
-    """Tracks which members are ready (cluster/descriptions.py), as of each member's last answer.
+    """Tracks which members are ready (cluster/members/descriptions.py), as of each member's last answer.
 
     While clients write, every follower is a little behind the leader. So a server has to reach only what was committed
     at the last check in which that server was still missing.

@@ -16,11 +16,11 @@ import ray
 
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import keeper
-from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.annotations import BadDisk
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.records import KeeperRecords, RecordStore
+from raft_actors.cluster.members.actors import Actors
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import (
     PROBE_TIMEOUT_S,
     TASK,
@@ -38,8 +38,8 @@ from raft_actors.cluster.nodes import (
     settings_in,
     survey,
 )
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import Held
+from raft_actors.cluster.settings.annotations import BadDisk
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.process import end_process
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head

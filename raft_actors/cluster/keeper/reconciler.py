@@ -48,16 +48,16 @@ from typing import Final, TypeAlias, get_args
 
 from ray.exceptions import RayError
 
-from raft_actors.cluster.actors import node_of
-from raft_actors.cluster.annotations import Annotations, BadDisk
-from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import bad_disks, plan, repairs
 from raft_actors.cluster.keeper.demand import MachineDemand
 from raft_actors.cluster.keeper.failed_targets import FailedTarget, FailedTargets
 from raft_actors.cluster.keeper.ports import KeeperPorts
+from raft_actors.cluster.members.actors import node_of
+from raft_actors.cluster.members.descriptions import Descriptions
+from raft_actors.cluster.members.placement import is_draining, names, pin_of, takes, zone_with_majority, zones_of
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import is_draining, names, pin_of, takes, zone_with_majority, zones_of
+from raft_actors.cluster.settings.annotations import Annotations, BadDisk
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.failures import Failures
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
 from raft_actors.core.events import Change, ChangeRequested, RemoveMember, TransferRequested

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
 from typing import Any
 
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.network.actors import runtime_context
 from raft_actors.network.ray_internals import read_from_head, write_to_head
 

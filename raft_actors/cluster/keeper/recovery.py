@@ -21,12 +21,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import Answers, GenerationState, KeeperState, LostMajority, ReplacedMajority
-from raft_actors.cluster.placement import is_draining
+from raft_actors.cluster.members.actors import node_of
+from raft_actors.cluster.members.placement import is_draining
 from raft_actors.core.configuration import majority
 from raft_actors.network.names import shell_command
 

@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.cluster import release
-from raft_actors.cluster.actors import from_fragments, packed
-from raft_actors.cluster.packages import with_packages
+from raft_actors.cluster.members.actors import from_fragments, packed
+from raft_actors.cluster.shipping import release
+from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.network.actors import begin, in_fragments
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority_if_needed

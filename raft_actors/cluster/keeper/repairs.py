@@ -54,12 +54,12 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from typing import Final, Literal, TypeAlias
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.annotations import Annotations, BadDisk, DiskRepairs
 from raft_actors.cluster.keeper import bad_disks, plan
 from raft_actors.cluster.keeper.failed_targets import FailedTarget
+from raft_actors.cluster.members import placement
 from raft_actors.cluster.nodes import NodeReport, RayNode
-from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
+from raft_actors.cluster.settings.annotations import Annotations, BadDisk, DiskRepairs
+from raft_actors.cluster.settings.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Move
 from raft_actors.core.events import BeginMove, Change, RemoveMember, RemoveSlot

@@ -14,10 +14,10 @@ from typing import Any, Final
 import ray
 
 from raft_actors.cluster.nodes import RayNode, options_for_node
-from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.ports import RestorerPorts
 from raft_actors.cluster.restore.restorer import RayRestorer
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.errors import BucketError
 from raft_actors.network.actors import answer_of, begin, wait_for_all
 from raft_actors.network.head import ask_head

@@ -15,11 +15,11 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.descriptions import ALIVE, SILENT, Descriptions
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
+from raft_actors.cluster.members.descriptions import ALIVE, SILENT, Descriptions
 from raft_actors.cluster.nodes import ActorState, RayNode
-from raft_actors.cluster.options import Began, GroupOptions
+from raft_actors.cluster.settings.options import Began, GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, MemberId
@@ -165,7 +165,7 @@ class KeeperState:
     lock: it reads the shallow copy that the loop has last published (`KeeperContext.publish`)."""
 
     options: GroupOptions
-    """The options of the start, with the dynamic settings that the log holds (cluster/annotations.py)."""
+    """The options of the start, with the dynamic settings that the log holds (cluster/settings/annotations.py)."""
 
     # -- read again at the beginning of every check
     actors: ActorList = field(default_factory=ActorList)

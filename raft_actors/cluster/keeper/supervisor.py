@@ -20,7 +20,7 @@ from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.check import run_check
 from raft_actors.cluster.keeper.context import KeeperContext, StartRejected
 from raft_actors.cluster.keeper.ports import KeeperPorts
-from raft_actors.cluster.options import GroupOptions, StartProgress
+from raft_actors.cluster.settings.options import GroupOptions, StartProgress
 from raft_actors.common.failures import describe
 from raft_actors.common.retry import Backoff
 from raft_actors.core.types import MemberId

@@ -13,9 +13,9 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, StartPlan, Survivor
 from raft_actors.archive.times import format_time
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.repetition import origin_in, require_same_origin
 from raft_actors.cluster.restore.sources import archive_source
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.settings.repetition import origin_in, require_same_origin
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,8 +13,8 @@ from contextlib import closing, contextmanager, suppress
 
 from raft_actors.application.machine import Succession
 from raft_actors.cluster.clock import BlockingClock
-from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.sources import open_old_directory
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Command, Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import AlreadyExists, RaftActorsError, StorageFailed

@@ -1,12 +1,12 @@
 """Carries a group's settings over a restore, which would otherwise lose them.
 
 For example, a group runs with `replace_after_s=60`. It is then restored by a start that does not pass that option, and
-must still use 60. The value is stored in the *annotations*, a field of the Raft configuration (cluster/annotations.py).
-But a restore drops the old configurations, because they list the old members. So `with_inheritance` copies the value
-into the annotations of the new group's first configuration.
+must still use 60. The value is stored in the *annotations*, a field of the Raft configuration
+(cluster/settings/annotations.py). But a restore drops the old configurations, because they list the old members. So
+`with_inheritance` copies the value into the annotations of the new group's first configuration.
 
 The group's *origin* is copied too. It is a text such as "s3://bucket/stores at newest", which only a group that was
-created from another store's archive has (cluster/repetition.py).
+created from another store's archive has (cluster/settings/repetition.py).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Final
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import OnProgress, PointReader
 from raft_actors.archive.survey import Survey
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.repetition import origin_in
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.settings.repetition import origin_in
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ArchiveDamaged
 from raft_actors.network.names import shell_command

@@ -17,9 +17,9 @@ from raft_actors.archive.probes import on_node
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import StartPlan, read_other_archive
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.probing import name_of
+from raft_actors.cluster.settings.options import NEWEST, GroupOptions
 from raft_actors.errors import BucketForbidden
 
 T = TypeVar("T")

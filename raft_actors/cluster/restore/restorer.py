@@ -32,11 +32,8 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
 from raft_actors.client.discovery import RunningOptions
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.phases import STARTING_KEEPER
-from raft_actors.cluster.repetition import requested_origin
 from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.decision import Decision, summarize, with_point
 from raft_actors.cluster.restore.directory import RestoredDirectory
@@ -45,6 +42,9 @@ from raft_actors.cluster.restore.other_archive import OtherArchive
 from raft_actors.cluster.restore.own_archive import OwnArchive
 from raft_actors.cluster.restore.ports import RestorerPorts
 from raft_actors.cluster.restore.sources import BackupChunks, archive_source, backup_source
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import GroupOptions, StartProgress
+from raft_actors.cluster.settings.repetition import requested_origin
 from raft_actors.common.clock import ACTOR_LEASE_WAIT_S
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId

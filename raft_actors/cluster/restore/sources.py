@@ -16,9 +16,9 @@ from raft_actors.application.settings import is_of_own_class
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
 from raft_actors.cluster.clock import BlockingClock
-from raft_actors.cluster.compatibility import RECOVER_CALL, judge_archive, other_machine
-from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.attempt import POLL_S, RestoreAttempt
+from raft_actors.cluster.settings.compatibility import RECOVER_CALL, judge_archive, other_machine
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of

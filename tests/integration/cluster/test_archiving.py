@@ -22,8 +22,8 @@ from raft_actors.archive.layout import Generation
 from raft_actors.archive.owners import create_owner_marker
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import survey
-from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.caller.flushing import end_archive
+from raft_actors.cluster.members.actors import peers_of
 from raft_actors.kv.cli.doctor import Findings, _examine_members
 from raft_actors.kv.cli.main import cli
 from raft_actors.protocol.client_messages import CONSISTENCIES

@@ -16,7 +16,7 @@ from raft_actors import kv
 from raft_actors.cluster.caller import restoring as restoring_module
 from raft_actors.cluster.caller.disaster_recovery import plan_recovery
 from raft_actors.cluster.caller.restoring import restorer_of
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     AlreadyExists,

@@ -17,7 +17,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.actors import from_fragments, packed
+from raft_actors.cluster.members.actors import from_fragments, packed
 from raft_actors.errors import UnknownStore
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name

@@ -20,7 +20,9 @@ from ray._private import services
 from ray._raylet import DASHBOARD_AGENT_LISTEN_PORT_NAME, wait_for_persisted_port
 
 from raft_actors import kv, simulate
-from raft_actors.cluster import memory, nodes, packages
+from raft_actors.cluster import nodes
+from raft_actors.cluster.members import memory
+from raft_actors.cluster.shipping import packages
 from raft_actors.core.types import MemberId
 from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.kv.cli import demo_kills, doctor, ray_connection

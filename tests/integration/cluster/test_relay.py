@@ -17,8 +17,8 @@ import ray
 
 from raft_actors import kv
 from raft_actors.client import ray_servers
-from raft_actors.cluster import release
 from raft_actors.cluster.keeper.relays import Relays
+from raft_actors.cluster.shipping import release
 from raft_actors.common.system import native_address, remote_pid
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.doctor import examine

@@ -14,8 +14,8 @@ import pytest
 import ray
 
 from raft_actors import __version__
-from raft_actors.cluster import release
-from raft_actors.cluster.actors import from_fragments, packed
+from raft_actors.cluster.members.actors import from_fragments, packed
+from raft_actors.cluster.shipping import release
 from raft_actors.network.actors import in_fragments
 from tests.support.cluster.bare_nodes import PREAMBLE, BareCluster, bare_cluster, reported
 from tests.support.cluster.world import PATIENCE_S

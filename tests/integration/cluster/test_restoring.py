@@ -20,8 +20,8 @@ from raft_actors import kv
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import Starter
-from raft_actors.cluster.actors import peers_of
 from raft_actors.cluster.caller.flushing import end_archive
+from raft_actors.cluster.members.actors import peers_of
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FlushFailed

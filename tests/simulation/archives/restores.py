@@ -12,12 +12,12 @@ from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.probes import on_node
 from raft_actors.archive.starting import Action, LocalData, StartPlan
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.restore.own_archive import OwnArchive
 from raft_actors.cluster.restore.ports import SESSION
 from raft_actors.cluster.restore.probing import name_of
 from raft_actors.cluster.restore.restorer import Restorer
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Configuration, Entry
 from raft_actors.errors import BucketError
 from raft_actors.storage.restoring import RestoreSource, member_source

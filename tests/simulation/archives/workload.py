@@ -12,7 +12,7 @@ from unittest import mock
 
 from raft_actors.cluster import nodes
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import Holds, inspect_directory, read_settings
 from tests.simulation.archives.members import MemberProcess

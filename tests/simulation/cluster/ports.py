@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.actors import CHANGE_TIMEOUT_S, DESCRIBE_TIMEOUT_S, KILL_TIMEOUT_S
-from raft_actors.cluster.annotations import BadDisk
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.keeper.supervisor import Supervisor
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.actors import CHANGE_TIMEOUT_S, DESCRIBE_TIMEOUT_S, KILL_TIMEOUT_S
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import (
     NO_ANSWER,
     NOT_READ,
@@ -30,9 +30,9 @@ from raft_actors.cluster.nodes import (
     NodeReport,
     RayNode,
 )
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore.ports import SESSION
+from raft_actors.cluster.settings.annotations import BadDisk
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId

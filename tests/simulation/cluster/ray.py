@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, Final, Literal, Protocol
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.descriptions import ALIVE
 from raft_actors.cluster.keeper.ports import Pace
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.descriptions import ALIVE
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import MemberId

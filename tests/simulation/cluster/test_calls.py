@@ -6,10 +6,10 @@ import inspect
 
 import pytest
 
-from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper.ports import Nodes
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.restorers import Restorers
+from raft_actors.cluster.members.actors import Actors
 from tests.simulation.cluster import calls
 
 pytestmark = pytest.mark.cpu_only

@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper.lost_majority import NODES_WAIT_S
+from raft_actors.cluster.settings.annotations import Annotations
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.ports import SimulatedKeeper
 from tests.simulation.cluster.simulation import require

@@ -16,9 +16,9 @@ from typing import Any, Final
 from ray.exceptions import RayActorError
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.ports import Pace
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.protocol.entries import supersedes
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.group import Directory

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.descriptions import Descriptions
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.descriptions import Descriptions
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.events import Change, RemoveMember
 from raft_actors.core.types import MemberId
 from tests.simulation.cluster.model.group import Directory

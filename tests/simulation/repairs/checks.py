@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.descriptions import Descriptions
+from raft_actors.cluster.members import placement
+from raft_actors.cluster.members.descriptions import Descriptions
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, BeginMove, Change, Promote, RemoveMember

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raft_actors.cluster.options import StartProgress
-from raft_actors.cluster.placement import ZONE_LABELS
+from raft_actors.cluster.members.placement import ZONE_LABELS
+from raft_actors.cluster.settings.options import StartProgress
 from tests.simulation.cluster.model.world import ModelObserver, ModelWorld
 from tests.simulation.cluster.ray import Machine
 from tests.unit.cluster.options import options_of

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations, BadDisk, DiskRepairs
-from raft_actors.cluster.repetition import ORIGIN_BYTES_MAX
+from raft_actors.cluster.settings.annotations import Annotations, BadDisk, DiskRepairs
+from raft_actors.cluster.settings.repetition import ORIGIN_BYTES_MAX
 from raft_actors.config import ArchiveSettings
 from tests.simulation.cluster.model.group import Directory
 from tests.simulation.cluster.ray import Machine

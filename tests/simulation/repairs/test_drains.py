@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper.repairs import LAUNCH_S, LEAVE_S
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.types import MemberId
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.workload import RESTORE_ERROR

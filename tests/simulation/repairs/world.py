@@ -14,9 +14,9 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
-from raft_actors.cluster import placement
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.members import placement
 from raft_actors.cluster.nodes import MARKET_TYPE_LABEL
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Member
 from raft_actors.core.events import AddMember, Change, RemoveMember

@@ -16,8 +16,8 @@ import ray
 from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
 from raft_actors import kv
+from raft_actors.cluster.members.placement import ZONE_LABELS
 from raft_actors.cluster.nodes import GROUP_RESOURCE
-from raft_actors.cluster.placement import ZONE_LABELS
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, keeper_of

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
 from raft_actors.cluster.keeper.metrics import keeper_samples, samples
 from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import MemberId
 from raft_actors.storage.wal import FileStorage

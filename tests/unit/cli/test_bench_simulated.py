@@ -26,7 +26,7 @@ from matplotlib.text import Text
 from raft_actors import analysis
 from raft_actors.analysis.plots import seeds_report
 from raft_actors.analysis.stats.seeds import table_of_seeds, with_ranges
-from raft_actors.cluster import record_dir
+from raft_actors.cluster.recording import record_dir
 from raft_actors.kv.cli import bench_faults, bench_load, bench_results, bench_seeds, bench_simulated
 from raft_actors.kv.cli.main import cli
 from raft_actors.recording.writer import RunFacts, RunWriter

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller.status import MemberStatus, status_of
 from raft_actors.cluster.nodes import RayNode
+from raft_actors.cluster.settings.annotations import Annotations, DiskRepairs
 from raft_actors.common.clock import TimeLimit
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli import doctor

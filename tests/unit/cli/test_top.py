@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.common.process import BOUNDS_S, RequestTimes
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.top import FIRST_GAUGE_INDEX, Sample, _screen, headline, live_screen, members, quantile, screen

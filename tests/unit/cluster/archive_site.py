@@ -19,9 +19,9 @@ from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.recovery import has_lost_restored_member
 from raft_actors.cluster.keeper.state import ActorList, Answers, GenerationState, KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
 from raft_actors.cluster.restore.restorer import Restorer
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId

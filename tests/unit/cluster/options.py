@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raft_actors.application.actor import ApplicationActor
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import RaftConfig
 from tests.support.application.builders import Journal
 

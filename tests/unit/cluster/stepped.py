@@ -12,9 +12,9 @@ from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.state import ActorList
 from raft_actors.cluster.keeper.supervisor import Supervisor
+from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import NOT_READ, ActorState, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import Held
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.storage.inspection import Holds
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import archive_settings, lifecycle
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveOptions, ArchiveSettings
 from raft_actors.kv.lifecycle import store_options
 

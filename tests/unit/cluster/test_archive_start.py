@@ -13,15 +13,15 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.starting import Action, Origin
 from raft_actors.archive.times import format_time
 from raft_actors.cluster import nodes
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import lifecycle, shutdown
 from raft_actors.cluster.keeper.archive_start import STALLED_S, DeadlineExtension, local_state, why_pending
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
-from raft_actors.cluster.options import NEWEST
 from raft_actors.cluster.restore import attempt, probing
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.restore.restorer import Restorer
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import NEWEST
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from raft_actors.cluster.attachment import require_same_archive
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
+from raft_actors.cluster.settings.attachment import require_same_archive
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.descriptions import ALIVE, SILENT
 from raft_actors.cluster.keeper.plan import blocking_failures, newest_configuration, of_the_present_cluster, record_of
 from raft_actors.cluster.keeper.state import ActorList
+from raft_actors.cluster.members.descriptions import ALIVE, SILENT
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member

@@ -12,12 +12,12 @@ from typing import Any, NoReturn
 import pytest
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.keeper.archive_start import AcquiredArchive, Review
 from raft_actors.cluster.keeper.plan import NOT_CREATED, Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import ActorList, GenerationState
 from raft_actors.cluster.keeper.supervisor import SHUTTING_DOWN
+from raft_actors.cluster.members.descriptions import SILENT
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import GENESIS_ID, LogIndex, MemberId

@@ -11,10 +11,10 @@ import pytest
 from raft_actors.archive import starting
 from raft_actors.archive.starting import Action, Origin
 from raft_actors.archive.times import format_time
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.plan import Undecided
-from raft_actors.cluster.options import NEWEST
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import NEWEST
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import ArchiveDamaged, ArchiveRejected
 from tests.support.archive import rig

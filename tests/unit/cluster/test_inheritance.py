@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from raft_actors.application.actor import server_actor_options
-from raft_actors.cluster import actors
-from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.caller import keeper_creation
 from raft_actors.cluster.keeper.actor import keeper_actor_options
+from raft_actors.cluster.members import actors
+from raft_actors.cluster.members.actors import from_fragments, packed
 from raft_actors.cluster.nodes import RayNode, own_variables, pin_to_address
-from raft_actors.cluster.options import differences
 from raft_actors.cluster.recorder import recorder_options
+from raft_actors.cluster.settings.options import differences
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.faults.injector import injector_actor_options

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.cluster import job_environment
 from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.shipping import job_environment
 from raft_actors.errors import StartFailed, StartTimeout
 
 pytestmark = pytest.mark.long

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper.state import ActorList
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import MemberId

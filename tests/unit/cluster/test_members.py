@@ -10,13 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.caller import membership
 from raft_actors.cluster.caller.leader import GroupLeader
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.readiness import Readiness
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.cluster.settings.annotations import Annotations, DiskRepairs
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Configuration
 from raft_actors.core.events import (

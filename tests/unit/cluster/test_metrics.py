@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from ray.util.metrics import Counter, Gauge
 
-from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
 from raft_actors.cluster.keeper.actor import Keeper
 from raft_actors.cluster.keeper.metrics import METRICS, MetricsExport, samples
+from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.common.failures import Failures
 from raft_actors.core.types import MemberId
 from tests.support.cluster.metrics import answers, labels_by_name

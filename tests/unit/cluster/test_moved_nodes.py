@@ -12,14 +12,14 @@ from typing import Any, Self
 
 import pytest
 
-from raft_actors.cluster import actors
 from raft_actors.cluster.caller import backup
-from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.keeper import surveying
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.records import KeeperRecords
+from raft_actors.cluster.members import actors
+from raft_actors.cluster.members.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.members.placement import takes
 from raft_actors.cluster.nodes import GROUP_RESOURCE, ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
-from raft_actors.cluster.placement import takes
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected

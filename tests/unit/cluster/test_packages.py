@@ -21,9 +21,10 @@ from ray import cloudpickle
 
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.cluster import deadline, packages, release
+from raft_actors.cluster import deadline
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of, supply, with_packages
+from raft_actors.cluster.shipping import packages, release
+from raft_actors.cluster.shipping.packages import Package, environment_for_keeper, packages_of, supply, with_packages
 from raft_actors.errors import StartTimeout
 
 OURS, XXHASH = Package("raft_actors", "/r", None), Package("xxhash", "/x", "xxhash==4.1.0")

@@ -7,16 +7,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.nodes import (
-    ActorState,
-    FoundDirectory,
-    NodeReport,
-    RayNode,
-    pin_in_words,
-    pin_to_address,
-    pin_to_labels,
-)
-from raft_actors.cluster.placement import (
+from raft_actors.cluster.members.placement import (
     copied_directory,
     copies_among,
     directories_by_member,
@@ -29,6 +20,15 @@ from raft_actors.cluster.placement import (
     pin_to_directory,
     several_directories,
     takes,
+)
+from raft_actors.cluster.nodes import (
+    ActorState,
+    FoundDirectory,
+    NodeReport,
+    RayNode,
+    pin_in_words,
+    pin_to_address,
+    pin_to_labels,
 )
 from raft_actors.core.types import DirectoryId, MemberId
 from tests.simulation.rig.disks import directory_id

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raft_actors.cluster.members.placement import placement_risks
 from raft_actors.cluster.nodes import NodeReport, RayNode
-from raft_actors.cluster.placement import placement_risks
 from raft_actors.core.types import MemberId
 
 ZONE = "ray.io/availability-zone"

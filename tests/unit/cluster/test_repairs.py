@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper.repairs import RepairPlan, Site, Situation, decide, needs_survey
 from raft_actors.cluster.nodes import MARKET_TYPE_LABEL, NodeReport, RayNode
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Move
 from raft_actors.core.events import Annotate, BeginMove, RemoveMember, RemoveSlot

@@ -6,8 +6,8 @@ import pytest
 
 from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.caller.status import MemberStatus
+from raft_actors.cluster.members.placement import ZONE_LABELS
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.placement import ZONE_LABELS
 
 
 def cluster(used: str, free: str = "") -> tuple[str, list[MemberStatus], list[RayNode]]:

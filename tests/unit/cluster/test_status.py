@@ -6,10 +6,10 @@ from dataclasses import replace
 from xml.etree import ElementTree
 
 from raft_actors import kv
-from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.caller.lifecycle import how_far
 from raft_actors.cluster.caller.status import MemberStatus, with_missing_members
-from raft_actors.cluster.descriptions import SILENT
+from raft_actors.cluster.members.actors import node_of
+from raft_actors.cluster.members.descriptions import SILENT
 from raft_actors.cluster.nodes import ActorState, pin_to_address, pin_to_labels
 
 

@@ -17,7 +17,7 @@ from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.caller import backup as saving
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import BackupError, ConfigError, OperationError, RecoveryRejected
 from raft_actors.kv.admin import backup

@@ -13,7 +13,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.settings import decode_settings as decode_application_settings
-from raft_actors.cluster.compatibility import judge_version
+from raft_actors.cluster.settings.compatibility import judge_version
 from raft_actors.core.types import MemberId
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.admin.backup import SavedStore

@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
-from raft_actors.cluster.options import differences
+from raft_actors.cluster.settings.options import differences
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.cli.options import Common

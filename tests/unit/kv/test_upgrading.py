@@ -15,7 +15,7 @@ import pytest
 import raft_actors
 from raft_actors import faults, kv, serve
 from raft_actors.cluster.caller import first_write
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.kv.admin import backup
 from raft_actors.kv.testing import on_ray
 from tests.support.releases import pickles

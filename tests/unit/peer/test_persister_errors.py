@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.caller.status import status_of
+from raft_actors.cluster.members.actors import MemberAnswers
 from raft_actors.errors import OperationError
 from raft_actors.peer.peer import Peer
 from raft_actors.protocol.batches import join_batches, raw_batch

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raft_actors.cluster.caller.arguments import build_options
-from raft_actors.cluster.record_dir import make_run_directory
+from raft_actors.cluster.recording.record_dir import make_run_directory
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.recording.writer import new_run_directory

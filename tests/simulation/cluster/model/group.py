@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import Change, Promote, RemoveMember

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
-from raft_actors.cluster.actors import MEMBERSHIP_TIMEOUT_S
+from raft_actors.cluster.members.actors import MEMBERSHIP_TIMEOUT_S
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
 from raft_actors.cluster.keeper.records import RecoveryRecord
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.cluster import calls

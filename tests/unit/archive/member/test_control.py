@@ -21,7 +21,7 @@ from raft_actors.archive.member.control import (
     UploadOrder,
     UploadProgress,
 )
-from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term

@@ -22,9 +22,9 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.job_environment import call_outside_job
 from raft_actors.cluster.nodes import TASK, pin_here
-from raft_actors.cluster.packages import supply, with_packages
+from raft_actors.cluster.shipping.job_environment import call_outside_job
+from raft_actors.cluster.shipping.packages import supply, with_packages
 from raft_actors.common.failures import last_line
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
 from raft_actors.network.actors import IN_NO_GROUP, get, this_node_id

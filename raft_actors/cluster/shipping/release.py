@@ -27,7 +27,7 @@ from pathlib import Path
 import ray
 
 from raft_actors._version import __version__
-from raft_actors.cluster.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, is_too_old, packages_of
+from raft_actors.cluster.shipping.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, is_too_old, packages_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.checks import expanded_path
 from raft_actors.core.types import GENESIS_ID, EntryId
 from raft_actors.errors import ConfigError

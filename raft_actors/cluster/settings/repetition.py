@@ -13,8 +13,8 @@ import json
 from hashlib import blake2b
 from typing import Final
 
-from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.options import NEWEST, GroupOptions
+from raft_actors.cluster.settings.annotations import Annotations
+from raft_actors.cluster.settings.options import NEWEST, GroupOptions
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ConfigError
 from raft_actors.network.names import shell_command

@@ -33,9 +33,9 @@ from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 from raft_actors.application.actor import ServerRow, server_actor_options
 from raft_actors.application.settings import HostLimits
 from raft_actors.archive.member.actor import ArchivingRayPeer, ArchivingRow
-from raft_actors.cluster import release
-from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.memory import memory_kill
+from raft_actors.cluster.members.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.members.memory import memory_kill
+from raft_actors.cluster.members.placement import is_unschedulable, node_within
 from raft_actors.cluster.nodes import (
     ActorState,
     RayNode,
@@ -46,9 +46,9 @@ from raft_actors.cluster.nodes import (
     preferring,
     state_of,
 )
-from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.packages import with_packages
-from raft_actors.cluster.placement import is_unschedulable, node_within
+from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.cluster.shipping import release
+from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import REPEATS_MIN, last_line
 from raft_actors.config import MIB, ArchiveOptions

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
-from raft_actors.cluster.descriptions import ALIVE, Descriptions
+from raft_actors.cluster.members.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.nodes import (
     ActorState,
     FoundDirectory,

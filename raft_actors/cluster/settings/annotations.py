@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from raft_actors.cluster.options import DYNAMIC_SETTINGS
+from raft_actors.cluster.settings.options import DYNAMIC_SETTINGS
 from raft_actors.config import ARCHIVE_ANNOTATION, ArchiveSettings
 from raft_actors.core.events import Annotate
 from raft_actors.core.types import DirectoryId, MemberId

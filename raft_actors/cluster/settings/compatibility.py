@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raft_actors.application.settings import is_of_own_class
-from raft_actors.cluster.options import GroupOptions, differences
+from raft_actors.cluster.settings.options import GroupOptions, differences
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ConfigError, IncompatibleVersion
 

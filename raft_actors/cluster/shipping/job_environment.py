@@ -30,7 +30,7 @@ import cloudpickle
 import ray
 
 from raft_actors.cluster.deadline import Deadline
-from raft_actors.cluster.packages import packages_of
+from raft_actors.cluster.shipping.packages import packages_of
 from raft_actors.common.failures import last_line
 from raft_actors.errors import RaftActorsError
 from raft_actors.network import ray_internals
