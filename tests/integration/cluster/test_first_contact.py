@@ -129,7 +129,7 @@ def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name:
     kv.start(group_name, members=1, data_dir=data_dir, config=with_keys_of(100)).close()
     wait_for(lambda: group_options(group_name, 60)["likely_leader"] == 0)
     assert seen() == 100
-    assert ray.get(other.connect.remote(group_name), timeout=60)._likely_leader == 0
+    assert ray.get(other.connect.remote(group_name), timeout=60).__reduce__()[1][1]["likely_leader"] == 0
     keeper_pid = ray.get(find_actor(keeper_name(group_name)).__ray_call__.remote(lambda _: os.getpid()), timeout=60)
     os.kill(keeper_pid, signal.SIGSTOP)
     try:
