@@ -74,7 +74,7 @@ class Limits:
         value_bytes_max: Maximum size of an encoded value, also after an append. A `str` is measured as UTF-8, `bytes`
             as they are, and other values as msgpack or pickle. At most 32 MiB. Default: 1 MiB.
         batch_bytes_max: Maximum size of one `put_many` command, of the request and the response of one `get_many`, and
-            of one page of a scan. Default: 8 MiB, or more if the largest put needs it.
+            of one page of a scan. The default grows to fit the largest put. Default: 8 MiB.
         lease_ttl_ms_min: Shortest time to live (TTL) of a lease. A holder renews its lease after each third of the TTL,
             so the lease survives a leader change that takes up to two thirds of the TTL. With the default timeouts,
             replacing a frozen leader takes up to 3 s. Default: 5,000 ms.
