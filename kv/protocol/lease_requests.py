@@ -11,15 +11,10 @@ from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import results
-from raft_actors.kv.protocol.commands import (
-    Opcode,
-)
+from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.leases import Enter
 from raft_actors.kv.protocol.requests import StoreRequest
-from raft_actors.kv.protocol.results import (
-    WaitPosition,
-    WaitQueueState,
-)
+from raft_actors.kv.protocol.results import WaitPosition, WaitQueueState
 
 
 def grant(limits: Limits, ttl_s: float, holder: bytes) -> StoreRequest[int]:

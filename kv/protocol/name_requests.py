@@ -11,9 +11,7 @@ from raft_actors.common.checks import plain
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import names, results
 from raft_actors.kv.protocol.names import Declared, NameKind, Settings
-from raft_actors.kv.protocol.queues import (
-    RESERVATIONS_MAX,
-)
+from raft_actors.kv.protocol.queues import RESERVATIONS_MAX
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.requests import StoreRequest, order_key
 

@@ -12,17 +12,12 @@ from typing import Any
 
 from raft_actors.common.checks import plain
 from raft_actors.kv.config import Limits
-from raft_actors.kv.errors import (
-    InvalidArgument,
-)
+from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol import commands, results
 from raft_actors.kv.protocol import history_rows as rows
 from raft_actors.kv.protocol import leases as lease_commands
 from raft_actors.kv.protocol import queues as queue_commands
-from raft_actors.kv.protocol.commands import (
-    CALL_KEYS_MAX,
-    Opcode,
-)
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, Opcode
 from raft_actors.kv.protocol.queues import (
     PURGED_MAX,
     TEXT_BYTES_MAX,

@@ -9,29 +9,12 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from raft_actors.client import outcomes
-from raft_actors.client.operation import (
-    Operation,
-    OperationKind,
-    ServerCall,
-)
-from raft_actors.client.route import (
-    Route,
-    ServerPace,
-)
+from raft_actors.client.operation import Operation, OperationKind, ServerCall
+from raft_actors.client.route import Route, ServerPace
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
-from raft_actors.protocol.client_messages import (
-    Answer,
-    Done,
-    QueryAnswer,
-    QueryDone,
-    Uploading,
-)
-from raft_actors.protocol.rejections import (
-    AwaitingFirstSnapshot,
-    InDoubt,
-    MachineStopped,
-)
+from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer, QueryDone, Uploading
+from raft_actors.protocol.rejections import AwaitingFirstSnapshot, InDoubt, MachineStopped
 
 
 class Diagnosis:

@@ -9,17 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import (
-    OperationKind,
-    ServerCall,
-)
+from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.client.pending_operations import PendingOperations
-from raft_actors.client.route import (
-    REPEAT_MARGIN_MS,
-    Route,
-    ServerPace,
-    TimeoutEstimator,
-)
+from raft_actors.client.route import REPEAT_MARGIN_MS, Route, ServerPace, TimeoutEstimator
 from raft_actors.client.timing import Searches, with_search_begun, with_search_ended
 from raft_actors.core.types import MemberId
 

@@ -31,24 +31,10 @@ from typing import Final, NoReturn
 
 from raft_actors.errors import StorageError
 from raft_actors.network.names import shell_command
-from raft_actors.storage.directory import (
-    IDENTITY,
-    LOG_LOST,
-    DataDirectory,
-)
+from raft_actors.storage.directory import IDENTITY, LOG_LOST, DataDirectory
 from raft_actors.storage.files import OPEN_OR_CREATE, READ_WRITE, FileStatus, read_all
-from raft_actors.storage.lost_files import (
-    DIRECTORY_GONE,
-    KnownFiles,
-    no_space,
-    pause_before_rewrite,
-    warn_of_rewrite,
-)
-from raft_actors.storage.records import (
-    CRC_BYTES,
-    Position,
-    last_crc,
-)
+from raft_actors.storage.lost_files import DIRECTORY_GONE, KnownFiles, no_space, pause_before_rewrite, warn_of_rewrite
+from raft_actors.storage.records import CRC_BYTES, Position, last_crc
 from raft_actors.storage.recovery import segment_name
 from raft_actors.storage.reserve import is_full
 

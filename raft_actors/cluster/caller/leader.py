@@ -18,11 +18,7 @@ from typing import Final, NoReturn
 from raft_actors.cluster.members.actors import ask_members, ask_membership, members_with_actors, peers_of
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted
-from raft_actors.core.events import (
-    Change,
-    ChangeRequested,
-    Question,
-)
+from raft_actors.core.events import Change, ChangeRequested, Question
 from raft_actors.core.types import MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, UnknownStore
 from raft_actors.network.actors import ask, find_actor, unknown_store

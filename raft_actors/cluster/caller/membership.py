@@ -37,14 +37,7 @@ from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import TransferEnd, TransferEnded
 from raft_actors.core.entries import Member
-from raft_actors.core.events import (
-    AddMember,
-    Change,
-    Promote,
-    RemoveMember,
-    RemoveSlot,
-    TransferRequested,
-)
+from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot, TransferRequested
 from raft_actors.core.types import EMPTY_SLOT, MemberId
 from raft_actors.errors import MembershipError, NoLeader, TransferFailed
 from raft_actors.network.actors import ask, head_timeout, require_ray
