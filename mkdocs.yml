@@ -57,7 +57,6 @@ nav:
       - guide/faults.md
       - guide/simulation.md
       - guide/finding-bugs.md
-      - reference/ray-in-a-simulation.md
       - guide/analysis.md
       - reference/runs.md
   - The store:

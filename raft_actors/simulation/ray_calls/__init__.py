@@ -7,5 +7,5 @@ actors.py     actors, their handles, and the order of their calls
 calls.py      one call of a remote function or a method: its options, its arguments and its attempts
 objects.py    refs, their owners, and the copies that travel between processes
 
-docs/reference/ray-in-a-simulation.md lists the subset. tests/support/simulation/like_ray.py compares it with Ray.
+docs/guide/simulation.md lists the subset. tests/support/simulation/like_ray.py compares it with Ray.
 """

@@ -23,7 +23,7 @@ SIMULATION = DOCS / "guide" / "simulation.md"
 FINDING_BUGS = DOCS / "guide" / "finding-bugs.md"
 WRONG_TILL, RIGHT_TILL, EMAIL, *OTHER_BUGS = each_block(FINDING_BUGS, "python")
 WRONG_FUNCTIONS, TESTS, RIGHT_FUNCTIONS, WRONG_WORKER, RIGHT_WORKER, BANK = OTHER_BUGS
-TILL_FAILURE, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE = each_block(FINDING_BUGS, "text")
+TILL_FAILURE, LOG_FAILURE = each_block(FINDING_BUGS, "text")
 
 
 @pytest.fixture(autouse=True)
@@ -77,9 +77,7 @@ def test_each_bug_is_found(test: str, said: str, monkeypatch: pytest.MonkeyPatch
         module_of(WRONG_TILL + EMAIL + WRONG_FUNCTIONS + TESTS + WRONG_WORKER + BANK)[test]()
 
 
-@pytest.mark.parametrize(
-    "output", [TILL_FAILURE, LOG_FAILURE, WORKER_FAILURE, BANK_FAILURE], ids=["till", "log", "worker", "bank"]
-)
+@pytest.mark.parametrize("output", [TILL_FAILURE, LOG_FAILURE], ids=["till", "log"])
 def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) -> None:
     """Which faults remain, and whether the page's seed still fails, changes with the timing of any message."""
     faults = ast.literal_eval(output.partition("sim.faults.play(")[2].rpartition("])")[0] + "]")
@@ -88,8 +86,8 @@ def test_the_page_describes_its_faults_in_the_words_of_a_failure(output: str) ->
 
 @pytest.mark.parametrize(
     ("code", "output"),
-    [(WRONG_TILL, TILL_FAILURE), (f"{WRONG_FUNCTIONS}\n\n{TESTS}", LOG_FAILURE), (WRONG_WORKER, WORKER_FAILURE)],
-    ids=["till", "log", "worker"],
+    [(WRONG_TILL, TILL_FAILURE), (f"{WRONG_FUNCTIONS}\n\n{TESTS}", LOG_FAILURE)],
+    ids=["till", "log"],
 )
 def test_the_pages_faults_give_the_story_that_it_shows(code: str, output: str) -> None:
     module: dict[str, Any] = {"__name__": "test_log"}

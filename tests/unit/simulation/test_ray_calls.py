@@ -79,8 +79,8 @@ class TestLikeRay:
                     with pytest.raises(UnsupportedEnvironment, match="is not simulated"):
                         sim.gather(task)
 
-    def test_the_reference_lists_the_subset(self) -> None:
-        page = (DOCS / "reference" / "ray-in-a-simulation.md").read_text()
+    def test_the_manual_lists_the_subset(self) -> None:
+        page = (DOCS / "guide" / "simulation.md").read_text()
         listed = {
             effect: {
                 name for row in re.findall(rf"(?m)^\|(.*)\| {effect}", page) for name in re.findall(r"`(\w+)`", row)
