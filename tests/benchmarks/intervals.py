@@ -25,7 +25,8 @@ from tests.benchmarks.figures import Figure
 PUTS: Final = 1000
 DRAWS: Final = 200
 WIDTHS: Final = {"one run": {"p50": 8, "p90": 11, "p99": 37}, "five seeds": {"p50": 3, "p90": 6, "p99": 20}}
-"""The median widths, in % of the value, with which the method was chosen. An interval may be a quarter wider."""
+"""The median widths, in % of the value, on the runs with which the method was chosen. An interval may be a quarter
+wider. The conditions' widths differ by up to a hundred times, so their median depends much on the load and the seeds."""
 DIFFERENCES: Final = ["slower", "faster", "more failures", "fewer failures", "outage"]
 COLUMNS: Final = ["op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error"]
 
@@ -47,7 +48,7 @@ CONDITIONS: Final = {
 }
 
 
-def _puts(condition: Condition, seed: int) -> pd.DataFrame:
+def _puts(condition: Condition, seed: int, *, requests_only: bool) -> pd.DataFrame:
     async def load(store: Any, chance: Random) -> None:
         for number in range(PUTS // condition.clients):
             if condition.per_s is None:
@@ -60,19 +61,19 @@ def _puts(condition: Condition, seed: int) -> pd.DataFrame:
         stores = [sim.connect(f"client-{number}") for number in range(condition.clients)]
         for store in stores:
             store.get("k")  # finds the leader
-        sim.faults.drop(request=condition.loss, reply=condition.loss)
+        sim.faults.drop(request=condition.loss, reply=None if requests_only else condition.loss)
         sim.gather(*(sim.spawn(load(store, Random(f"{seed} {number}"))) for number, store in enumerate(stores)))
         sim.sleep(2)
     return sim.run.ops.loc[sim.run.ops["op"] == "put", COLUMNS]
 
 
-def run_intervals(seeds: Sequence[int], say: Callable[[str], None]) -> Iterator[Figure]:
-    """Yields the figures of at least ten seeds."""
+def run_intervals(seeds: Sequence[int], say: Callable[[str], None], *, requests_only: bool) -> Iterator[Figure]:
+    """Yields the figures of at least ten seeds. Without `requests_only`, as many replies are lost too."""
     runs = []
     with ProcessPoolExecutor() as pool:
         for name, condition in CONDITIONS.items():
             say(f"simulating {name}")
-            of_seeds = pool.map(partial(_puts, condition), seeds)
+            of_seeds = pool.map(partial(_puts, condition, requests_only=requests_only), seeds)
             runs += [puts.assign(condition=name, run=seed) for seed, puts in zip(seeds, of_seeds, strict=True)]
     ops = pd.concat(runs, ignore_index=True).astype({"condition": "category"})
     say("analysing them")
@@ -89,9 +90,11 @@ def run_intervals(seeds: Sequence[int], say: Callable[[str], None]) -> Iterator[
         verdicts = analysis.compare(one, other, by="condition")[["verdict", "failure_verdict"]]
         claims.append(verdicts.isin(DIFFERENCES).any(axis=None))
         table = analysis.compare(one, other.assign(latency_ms=1.2 * other["latency_ms"]), by="condition")
-        found += list(table.loc[table["quantile"] == 0.5, "verdict"] == "slower")
+        found.append(table[table["quantile"] == 0.5].set_index("condition")["verdict"] == "slower")
     yield Figure(name="equal sweeps: tables that claim a difference", value=_percent(claims), unit="%", at_most=5)
     yield Figure(name="latencies 1.2 times as long: p50 rows that say so", value=_percent(found), unit="%", at_least=95)
+    for name in CONDITIONS:
+        yield Figure(name=f"  with {name}", value=_percent([each[name] for each in found]), unit="%")
     yield Figure(name="CPU time of the intervals of a million rows", value=_cost_s(), unit="s", at_most=0.1)
 
 
