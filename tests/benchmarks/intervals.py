@@ -26,7 +26,7 @@ PUTS: Final = 1000
 DRAWS: Final = 200
 WIDTHS: Final = {"one run": {"p50": 8, "p90": 11, "p99": 37}, "five seeds": {"p50": 3, "p90": 6, "p99": 20}}
 """The median widths, in % of the value, on the runs with which the method was chosen. An interval may be a quarter
-wider. The conditions' widths differ by up to a hundred times, so their median depends much on the load and the seeds."""
+wider. The conditions' widths differ by up to a hundred times, so their median varies with the load."""
 DIFFERENCES: Final = ["slower", "faster", "more failures", "fewer failures", "outage"]
 COLUMNS: Final = ["op", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error"]
 
