@@ -48,6 +48,7 @@ WITHOUT_INSTANCES = {
         "atomic",
         "committed",
         "Simulation",
+        "Span",
     ),  # bound to a process
     *("StateMachine", "OpenStorage"),  # protocols
 }

@@ -359,9 +359,11 @@ def test_an_address_that_another_machine_has_now_does_not_keep_a_member_there(pl
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
 def test_a_server_on_another_machine_than_its_peer_comes_beside_it(
-    played: FakeRay, configuration: Configuration | None
+    played: FakeRay, configuration: Configuration | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where both were pinned to labels of several nodes, or a keeper died between the two: it never finds the peer."""
+    strategy = "raft_actors.cluster.nodes.NodeAffinitySchedulingStrategy"
+    monkeypatch.setattr(strategy, SimpleNamespace)  # Ray's takes only hexadecimal ids
     server = played.actors["raft:g:server:2"]
     played.actors["raft:g:server:2"] = replace(server, node_id="id of a", pin={"label_selector": {"zone": "z"}})
     KeeperOnFakeRay(played).run_check(configuration)

@@ -56,6 +56,7 @@ NOT_OPERATIONS = {
     "end_lease",
     "watch",
     "wait_for",
+    "span",
     "close",
     "group",
     "servers",

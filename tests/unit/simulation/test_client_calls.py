@@ -76,7 +76,8 @@ def test_every_call_of_the_client(sim: Simulation[kv.Client], name: str) -> None
     with pytest.raises(raft_actors.UnsupportedEnvironment, match="on Ray"):
         call("flush")
     sim.sleep(1)
-    assert call("get", "a", consistency="stale") == "xy"
+    with call("span", "job"):
+        assert call("get", "a", consistency="stale") == "xy"
 
     tested_below = {"scan_iter", "transact", "transaction", "watch", "lease", "semaphore", "election", "barrier"}
     tested_below |= {"queue", "counter", "rate_limiter"}

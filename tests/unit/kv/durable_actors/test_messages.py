@@ -1723,7 +1723,7 @@ def test_a_copy_raises_while_another_senders_message_waits(
 def test_the_switch_of_a_copy_removes_a_timer_that_is_set_meanwhile(
     store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def set_timer_after_scan(key: str, message: Any) -> None:
+    def set_timer_after_scan(store_name: str, key: str, message: Any) -> None:
         if key == "it" and next(scans) == 1:
             submit_once(lambda: target.later("of the replaced state", delay_s=1)).result(LONG_S)
 

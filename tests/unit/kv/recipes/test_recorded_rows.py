@@ -37,7 +37,8 @@ def rows() -> list[Row]:
 @pytest.fixture
 def store(kv_store: kv.Client, rows: list[Row]) -> Iterator[kv.Client]:
     def record(frame: str, row: Row) -> None:
-        rows.append(Fingerprinter().apply(frame, row))
+        if frame != "spans":
+            rows.append(Fingerprinter().apply(frame, row))
 
     recorder: Any = SimpleNamespace(enabled=True, now_ns=int, record=record, flush=int)
     with recording_into(recorder), kv.connect() as client:
