@@ -109,6 +109,14 @@ class _InMemory(StoreScope, ProvidedBackend):
     def claims(self, store: str | None) -> bool:
         return store == self.name or (self.any_name and store is not None)
 
+    def admit(self, call: str) -> None:
+        """Any other call needs members or files, and would find those of a real store."""
+        if call not in ("kv.start", "kv.connect", "kv.Client", "kv.shutdown"):
+            raise ConfigError(
+                f"{call} is not possible, because the name means the test's store in memory, which has no members "
+                "and no files: use the fixture kv_ray_store instead of kv_store"
+            )
+
     def name_of(self, name: str) -> str:
         return self.name
 

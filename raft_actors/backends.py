@@ -2,8 +2,8 @@
 
 Each public call that takes a name asks `backend_of`, and leaves the work to the `StoreBackend` that it gets. That class
 does the work on Ray. Anything else is a subclass, which *claims* names while it is installed. If several claim a name,
-`Precedence` decides. A test or a simulation installs its own (kv/stand_ins.py, simulation/backends.py). The two below
-are always installed, because they follow from the process's Ray job, and so reach processes that no test has prepared.
+`Precedence` decides. A test or a simulation installs its own (kv/stand_ins.py, simulation/backends.py). That of a
+crash test is always installed, because it follows from the Ray job, and so reaches processes that no test has prepared.
 
 Two rules follow from this one lookup. A backend may reject a call, so nothing under `explore` reaches a real store. And
 a client keeps the backend that it got (endpoint.py), so it ends with its test, and never finds the next test's store.
@@ -39,15 +39,17 @@ class Precedence(IntEnum):
 
     SIMULATED_TASK = auto()
     EXPLORE = auto()
-    CRASH_TEST = auto()
     MEMORY = auto()
     MEMORY_OF_ANY_NAME = auto()
-    RAY_CLIENT = auto()
+    CRASH_TEST = auto()
     RAY = auto()
 
 
 class StoreBackend:
-    """Starts, connects to and stops a group on the Ray cluster of this process. A subclass overrides what differs."""
+    """Starts, connects to and stops a group on the Ray cluster of this process. A subclass overrides what differs.
+
+    A driver on Ray Client (`ray://`) cannot reach a member, so a task makes its calls.
+    """
 
     precedence = Precedence.RAY
     limits: Any = None
@@ -69,6 +71,10 @@ class StoreBackend:
         return name
 
     def start(self, call: StartCall[T]) -> T:
+        if is_ray_client():
+            from raft_actors.cluster.caller.ray_client import start_as_task  # noqa: PLC0415
+
+            return start_as_task(call)
         return call.start_members()
 
     def connect(
@@ -81,22 +87,17 @@ class StoreBackend:
     ) -> T:
         """Returns a `kind`, which is a `kv.Client` or a `Group`, with these options and those of the running group.
         `own_options` gets the latter and the timeout in seconds, and returns what only this kind takes."""
-        name, label = self.name_of(name), options["label"]
-        timeout_s = limit_or_default_s(connect_timeout_s, CONNECT_TIMEOUT_S)
-        with connecting_in(self), head_timeout(timeout_s):
-            running = group_options(name, timeout_s, may_be_old=True)
-            exit_flush.note_connected(name, running)
-            options |= own_options(running, timeout_s)
-            faults, record = may_have_faults(name, running), recorder_of(name, running, timeout_s, label)
-            client: Any = kind(
-                name, **options, faults=faults, record=record, likely_leader=running.get("likely_leader")
-            )
-            if label is not None and faults:
-                client._endpoint.sender.get()  # subscribes, so the injector can tell an idle client from a wrong label
-            return client  # type: ignore[no-any-return]
+        group = self.name_of(name)
+        with connecting_in(self):
+            return self.run(lambda _: _connect(kind, group, connect_timeout_s, own_options, options), connect_timeout_s)
 
     def stop(self, name: str, **options: Any) -> None:
         """`options` are those of `kv.shutdown`."""
+        if is_ray_client():
+            from raft_actors.cluster.caller.ray_client import shut_down_as_task  # noqa: PLC0415
+
+            shut_down_as_task(partial(RAY.stop, name, **options))
+            return
         from raft_actors.cluster.caller.shutdown import stop_group  # noqa: PLC0415
 
         if options["flush"]:
@@ -109,44 +110,38 @@ class StoreBackend:
 
     def run(self, call: Callable[[Any], T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
         """Returns `call(rest of timeout_s)`, from a process that can reach the members."""
+        if is_ray_client():
+            from raft_actors.cluster.caller.ray_client import run_as_task  # noqa: PLC0415
+
+            return run_as_task(lambda left_s, _: call(left_s), timeout_s)
         return call(timeout_s)
+
+
+def _connect(
+    kind: Callable[..., T], name: str, timeout: Any, own_options: Callable[..., Any], options: dict[str, Any]
+) -> T:
+    """The part of `StoreBackend.connect` that asks the running group."""
+    timeout_s, label = limit_or_default_s(timeout, CONNECT_TIMEOUT_S), options["label"]
+    with head_timeout(timeout_s):
+        running = group_options(name, timeout_s, may_be_old=True)
+        exit_flush.note_connected(name, running)
+        options |= own_options(running, timeout_s)
+        faults, record = may_have_faults(name, running), recorder_of(name, running, timeout_s, label)
+        client: Any = kind(name, **options, faults=faults, record=record, likely_leader=running.get("likely_leader"))
+        if label is not None and faults:
+            client._endpoint.sender.get()  # subscribes, so that the injector can tell an idle client from a wrong label
+        return client  # type: ignore[no-any-return]
 
 
 class ProvidedBackend(StoreBackend):
     """A store that the code under test neither starts nor stops. It keeps running, so that the test can inspect it."""
 
     def start(self, call: StartCall[T]) -> T:
-        return call.attach()
+        with connecting_in(self):
+            return call.attach()
 
     def stop(self, name: str, **options: Any) -> None:
         pass
-
-
-class _RayClient(StoreBackend):
-    """A driver on Ray Client (`ray://`) cannot reach a member, so a task makes its calls."""
-
-    precedence = Precedence.RAY_CLIENT
-
-    def claims(self, store: str | None) -> bool:
-        return is_ray_client()
-
-    def start(self, call: StartCall[T]) -> T:
-        from raft_actors.cluster.caller.ray_client import start_as_task  # noqa: PLC0415
-
-        return start_as_task(call)
-
-    def connect(self, kind: Callable[..., T], name: str, connect_timeout_s: Any, *own: Any, **options: Any) -> T:
-        return self.run(lambda _: RAY.connect(kind, name, connect_timeout_s, *own, **options), connect_timeout_s)
-
-    def stop(self, name: str, **options: Any) -> None:
-        from raft_actors.cluster.caller.ray_client import shut_down_as_task  # noqa: PLC0415
-
-        shut_down_as_task(partial(RAY.stop, name, **options))
-
-    def run(self, call: Callable[[Any], T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
-        from raft_actors.cluster.caller.ray_client import run_as_task  # noqa: PLC0415
-
-        return run_as_task(lambda left_s, _: call(left_s), timeout_s)
 
 
 class _CrashTestRun(ProvidedBackend):
@@ -157,6 +152,10 @@ class _CrashTestRun(ProvidedBackend):
 
     def claims(self, store: str | None) -> bool:
         return store is not None and crash_test_store() is not None
+
+    def admit(self, call: str) -> None:
+        if call.startswith("kv.admin."):  # these act on real files
+            reject_in_crash_test(call)
 
     def name_of(self, name: str) -> str:
         return name_on_ray(name)
@@ -183,14 +182,8 @@ def reject_in_crash_test(what: str) -> None:
         raise ConfigError(f"{what} is not possible inside assert_survives_crashes: test it with kv_ray_store")
 
 
-def reject_in_tests(call: str) -> None:
-    """Raises in a crash test and in a simulation, because this call would act on real files or on a real store."""
-    backend_of(call)
-    reject_in_crash_test(call)
-
-
 RAY: Final = StoreBackend()
-_installed: Final = dict.fromkeys([RAY, _RayClient(), _CrashTestRun()])
+_installed: Final = dict.fromkeys([RAY, _CrashTestRun()])
 """The oldest first. Each use is one operation on the dict, so it needs no lock."""
 
 
@@ -216,8 +209,7 @@ def claimant_of(store: str | None) -> StoreBackend:
 def backend_of(call: str, store: str | None = None) -> StoreBackend:
     """Returns the backend that makes a public call, such as "kv.connect". Raises `ConfigError` if it rejects the call.
 
-    store: the name of a key-value store. None if no test's store can stand in: for a group with another state machine,
-    and for a call that needs the members.
+    store: the name of a key-value store. None for a group with another state machine, which no test's store replaces.
     """
     backend = claimant_of(store)
     backend.admit(call)

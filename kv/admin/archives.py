@@ -192,10 +192,10 @@ def delete_archive(
         BucketError: A request failed. Call again to complete the deletion.
         ConfigError: The path or an option is invalid.
     """
-    if "ray" in sys.modules:  # these calls work without Ray, and both a crash test and a simulation import it
-        from raft_actors.backends import reject_in_tests  # noqa: PLC0415 - it imports Ray
+    if "ray" in sys.modules:  # these calls work without Ray, and every test's store imports it
+        from raft_actors.backends import backend_of  # noqa: PLC0415 - it imports Ray
 
-        reject_in_tests("kv.admin.delete_archive")
+        backend_of("kv.admin.delete_archive", name)  # may reject the call
     bucket = _bucket(name, storage_path, storage_options, is_read_only=False)
     announced: set[int] = set()
 

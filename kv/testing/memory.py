@@ -37,8 +37,9 @@ def memory_store(
     """Provides an empty store in this process, without Ray or a disk: `with memory_store("jobs") as store:`.
 
     During the block, `kv.connect(name)` and `kv.start(name)` return clients of this store in every thread, and
-    `kv.shutdown(name)` does nothing. Other processes cannot reach the store. The store's clients and durable objects
-    end with the block: their later calls raise, and never reach another store of the same name.
+    `kv.shutdown(name)` does nothing. A call that needs members or files, such as `kv.status(name)`, raises
+    `ConfigError`. Other processes cannot reach the store. The store's clients and durable objects end with the block:
+    their later calls raise, and never reach another store of the same name.
 
     Args:
         name: The store's name.

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Generic, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 from raft_actors.common.system import clock_that_counts_sleep
 from raft_actors.errors import UnsupportedEnvironment
@@ -78,13 +78,6 @@ class TimeLimit:
         """The deadline is `timeout_s` seconds from now. `now_s` is the clock; by default the monotonic one."""
         self._now_s = now_s or time.monotonic
         self.at_s = self._now_s() + timeout_s
-
-    @classmethod
-    def ending_at(cls, at_s: float) -> Self:
-        """`at_s` is a time on the monotonic clock."""
-        limit = cls(0)
-        limit.at_s = at_s
-        return limit
 
     @property
     def left_s(self) -> float:

@@ -558,7 +558,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    backend_of("faults.connect")  # raises in a simulation
+    name = backend_of("faults.connect", name).name_of(name)
     timeout_s = limit_s(timeout_s)
     with head_timeout(timeout_s):
         return _connect(check_group(name), seed, timeout_s)

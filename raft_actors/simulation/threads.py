@@ -27,8 +27,8 @@ def real_store_rejected(call: str, advice: str) -> ConfigError:
 def reject_real_client() -> NoReturn:
     """Raises `ConfigError` for a client from before the simulation.
 
-    It is the `thread_guard` of a task, and of a scenario of `explore`. Other threads keep the clients that they have,
-    for example to renew a real lease.
+    It is the `thread_guard` of a task, of a scenario of `explore`, and of the threads that they start. Other threads
+    keep the clients that they have, for example to renew a real lease.
     """
     advice = "use sim.connect, or kv.connect in a task, and keep no client in a global or a cache"
     rejection = real_store_rejected("this client", advice)

@@ -35,7 +35,7 @@ PAUSE_S_MAX: Final = 0.5
 def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
     """Returns True once a moment was seen at which no message under `prefix` was due. Returns False at `until_s`, a
     time of the monotonic clock."""
-    limit, pause_s = TimeLimit.ending_at(until_s), FIRST_PAUSE_S
+    limit, pause_s = TimeLimit(until_s - time.monotonic()), FIRST_PAUSE_S
     while not limit.has_passed:
         with contextlib.suppress(ServiceUnavailable):
             if _proves_none_due(store, prefix, limit):

@@ -334,9 +334,7 @@ class Members:
         self._require_node(node)
         member = self._leader.find_member(member_id, change_deadline_s)
         if member.voter:
-            _require_others(
-                self._group, self._leader.view(change_deadline_s), member
-            )  # check before leadership is moved
+            _require_others(self._group, self._leader.view(change_deadline_s), member)  # before leadership is moved
             self._stop_leading(member.member_id, deadline.at_s)
             change_deadline_s = min(deadline.at_s, time.monotonic() + TIMEOUT_S)
 

@@ -27,6 +27,7 @@ from typing import Any, Final, NoReturn
 
 import ray
 
+from raft_actors.client.shared_client import thread_guard
 from raft_actors.errors import UnsupportedEnvironment
 from raft_actors.simulation.ray_calls import internals
 from raft_actors.simulation.threads import this_thread
@@ -122,11 +123,11 @@ def _answer(name: str, original: Callable[..., Any], /, *arguments: Any, **optio
 
 
 def _start_thread(start: Callable[..., None], thread: threading.Thread) -> None:
-    """The new thread inherits the gate."""
-    note_misuse, run = this_thread.note_misuse, thread.run
+    """The new thread inherits the gate, and the guard against real clients."""
+    note_misuse, guard, run = this_thread.note_misuse, thread_guard.reject, thread.run
 
     def run_behind_the_gate() -> None:
-        this_thread.note_misuse = note_misuse
+        this_thread.note_misuse, thread_guard.reject = note_misuse, guard
         del thread.run  # ends the reference cycle
         run()
 

@@ -14,7 +14,8 @@ from ray.exceptions import RayError, WorkerCrashedError
 from raft_actors import backends, kv
 from raft_actors.cluster import deadline
 from raft_actors.cluster.caller import first_write, group, ray_client, shutdown
-from raft_actors.errors import OperationError, StartTimeout, Timeout
+from raft_actors.errors import OperationError, StartTimeout, Timeout, UnknownStore
+from raft_actors.kv import stand_ins
 
 
 class FakeCluster:
@@ -96,16 +97,25 @@ def test_the_task_starts_connects_and_stops_for_the_driver(
             return cluster.task()
 
     cluster.ray.get, stop_group, lock = run_in_the_cluster, Mock(), threading.Lock()
-    store = kv.start("jobs", allow_pickle=False, on_progress=lambda _: lock.locked())  # which cannot be pickled
-    assert (store.began, store.group, store._requests.allow_pickle) == ("resumed", "jobs", False)
-    assert repr(kv.connect("jobs", timeout_s=2, label="a")) == "<kv.Client of store 'jobs', timeout_s=2, label='a'>"
-    kv.shutdown("jobs", delete_data=True)
+    with stand_ins.scoped_on_ray("jobs"):  # which cannot be pickled, like the lock
+        store = kv.start("jobs", allow_pickle=False, on_progress=lambda _: lock.locked())
+        assert (store.began, store.group, store._requests.allow_pickle) == ("resumed", "jobs", False)
+        assert repr(kv.connect("jobs", timeout_s=2, label="a")) == "<kv.Client of store 'jobs', timeout_s=2, label='a'>"
+        kv.shutdown("jobs", delete_data=True)
     machine: Any = object
     group.start("tally", machine).shutdown(flush=False)
     assert [(each.args, each.kwargs["delete_data"], each.kwargs["flush"]) for each in stop_group.call_args_list] == [
         (("jobs",), True, True),
         (("tally",), False, False),
     ]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_client_of_a_tests_store_cannot_be_passed_to_a_later_tests_task() -> None:
+    with stand_ins.scoped_on_ray("jobs"):
+        client = pickle.loads(pickle.dumps(kv.Client("jobs")))  # as the task returns it
+    with pytest.raises(UnknownStore, match="has ended"):
+        pickle.dumps(client)
 
 
 def test_a_task_that_reports_may_outlast_the_deadline_and_its_death_raises(

@@ -496,7 +496,15 @@ class TestEscapes:
                 kv.connect("jobs").put("b", 1)
             assert store.scan() == {"b": 1}
 
-    @pytest.mark.parametrize("run", [lambda _, use: use(), lambda sim, use: sim.gather(sim.task(use))])
+    @pytest.mark.parametrize(
+        "run",
+        [
+            lambda _, use: use(),
+            lambda _, use: in_a_thread(use),
+            lambda sim, use: sim.gather(sim.task(use)),
+            lambda sim, use: sim.gather(sim.task(lambda: in_a_thread(use))),
+        ],
+    )
     @pytest.mark.parametrize(
         "call",
         [

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import raft_actors
-from raft_actors import backends, kv
-from raft_actors.errors import UnknownStore, UnsupportedEnvironment
+from raft_actors import backends, faults, kv
+from raft_actors.errors import UnknownStore, UnsupportedEnvironment, WrongArgumentType
 from raft_actors.kv import stand_ins
 from raft_actors.kv.testing import memory_store
 from raft_actors.simulation.backends import without_real_stores
@@ -53,3 +56,50 @@ def test_in_a_crash_test_every_name_means_its_store_except_that_of_a_group(monke
     assert {each.group for each in (copy, kv.start("a"), kv.connect("b"), kv.Client("c"))} == {"kv-crash-test-1"}
     assert pickle.dumps(copy) == pickle.dumps(kv.Client("kv-crash-test-1"))
     assert group.name == raft_actors.connect("tally").name == "tally"
+
+
+@pytest.mark.parametrize("name", ["jobs", "other"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda name, _: kv.status(name),
+        lambda name, _: kv.membership(name),
+        lambda name, _: faults.connect(name),
+        kv.admin.save_snapshot,
+        lambda name, path: kv.admin.restore_snapshot(path, name),
+        lambda name, _: kv.admin.plan_recovery(name, 0),
+        lambda name, _: kv.admin.recover(Mock(group=name), force_new_cluster=True),
+        lambda name, _: kv.admin.recover_from_archive(name),
+        kv.admin.delete_archive,
+    ],
+)
+def test_the_name_of_a_store_in_memory_never_means_real_members_or_files(
+    call: Callable[[str, str], object], name: str, tmp_path: Path
+) -> None:
+    with memory_store("jobs", any_name=name != "jobs"), pytest.raises(kv.ConfigError, match=r"memory.*kv_ray_store"):
+        call(name, str(tmp_path / "file"))
+
+
+def test_another_name_keeps_its_files(tmp_path: Path) -> None:
+    with memory_store("jobs"):
+        assert kv.admin.delete_archive("other", tmp_path) == 0
+
+
+@pytest.mark.parametrize("any_name", [False, True])
+def test_a_store_in_memory_keeps_its_name_in_a_crash_test(any_name: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backends, "crash_test_store", lambda: "kv-crash-test-1")
+    with memory_store("jobs", any_name=any_name) as store:
+        kv.connect("jobs").put("a", 1)
+        assert (store.get("a"), kv.Client("other").group) == (1, "jobs" if any_name else "kv-crash-test-1")
+
+
+def test_a_crash_test_injects_no_faults_into_a_real_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backends, "crash_test_store", lambda: "kv-crash-test-1")
+    monkeypatch.setattr("raft_actors.faults.control._connect", connect := Mock())
+    faults.connect("jobs")
+    assert connect.call_args.args[0] == "kv-crash-test-1"
+
+
+def test_a_simulated_task_rejects_the_state_machine_that_ray_would_reject() -> None:
+    with raft_actors.simulate(members=1) as sim, pytest.raises(WrongArgumentType, match="is not a class"):
+        sim.gather(sim.task(raft_actors.start, "tally", lambda: None))
