@@ -74,7 +74,7 @@ class TestKeysAndValues:
             shell.out("put", key, key.upper())
         first = shell.run("scan", "s/", "--limit", "2")
         assert first.stdout.split() == ["key", "value", "s/a", "S/A", "s/b", "S/B"]
-        assert "To continue, pass --start-after 's/b'" in first.stderr
+        assert f"To continue, run: raft-kv --name {shell.name} scan s/ --limit 2 --start-after s/b" in first.stderr
         assert shell.rows("scan", "s/", "--start-after", "s/b") == [{"key": "s/c", "value": "S/C"}]
 
     def test_a_pickle_is_not_opened_unless_asked(self, shell: Shell) -> None:

@@ -97,7 +97,8 @@ async def keys(store: Spy) -> None:
     assert await store.set_quota(quota.state_bytes_max) == quota
     with error_cases.NO_STORAGE_PATH.raises():  # test_archiving.py has a store with one
         await store.flush()
-    assert await store.wait_for("k/d") == 3
+    with await store.span("job", id=1):
+        assert await store.wait_for("k/d") == 3
     watch = await store.watch("k/d")
     assert (await first(watch.real)).value == 3
     await watch.close()
@@ -307,8 +308,8 @@ def test_every_call_of_a_group_works(group_name: str, data_dir: str, tmp_path: P
         asyncio.run(tour(Spy(real.aio, called)))
         run_blocking(tour(blocking := Spy(real, called)))
         assert [member.role for member in real.status()] == ["leader"]
-        with real.mark_step(rate=1):
-            called.add("Group.mark_step")
+        with real.mark_step(rate=1), real.span("job", id=1):
+            called.update({"Group.mark_step", "Group.span"})
         run_blocking(blocking.shutdown())
     called |= {"Group.status", "Group.close"}
     assert (calls_of(raft_actors.Group) | calls_of(raft_actors.AsyncGroup)) - called == set()

@@ -93,8 +93,8 @@ class TestTheSchemaDescribesItself:
 def test_operations_that_go_through_the_log_are_known_as_writes() -> None:
     """Otherwise a run of only locks and queues would seem to have no writes."""
     writes = {"submit"}  # the write operation of a custom state machine
-    requests = Path(__file__).parents[3] / "kv" / "protocol" / "requests.py"
-    for node in ast.walk(ast.parse(requests.read_text())):
+    files = (Path(__file__).parents[3] / "kv" / "protocol").glob("*requests.py")
+    for node in (node for file in files for node in ast.walk(ast.parse(file.read_text()))):
         match node:
             case ast.Call(func=ast.Name("StoreRequest"), args=[ast.Constant(str(name)), _, _, *rest]):
                 if not rest or ast.unparse(rest[0]) == "None":  # a read has its consistency in this argument
