@@ -70,6 +70,7 @@ class Variables(pickle.Pickler):
                 with suppress(RecursionError):
                     self.dump(value)
                 hashes[name, space] = self._hash.digest()
+        self.memo, self._queue = {}, []  # they would keep the user's objects alive
         return hashes
 
     def reducer_override(self, thing: Any) -> Any:
