@@ -1318,7 +1318,7 @@ def killed_actor_may_still_write(log):
         (writer := Writer.remote()).write.remote(path)
         until(path.exists), ray.kill(writer)
         size = path.stat().st_size
-        time.sleep(0.5)
+        time.sleep(0.5)  # a killed actor may never write again, so there is no condition to wait for
         return path.stat().st_size > size
 
     return any(writes_late(log.path.with_suffix(f".{number}")) for number in range(30))
@@ -1344,6 +1344,7 @@ def large_argument_is_lost_with_its_sender(log):
 
     creator, sizes = Creator.options(name="creator").remote(), (10, 200_000)
     ray.get([creator.create.remote(size) for size in sizes]), ray.kill(creator)
+    # Ray does not report when it has freed a dead owner's objects, so there is no condition to wait for.
     until(lambda: outcome(creator.create.remote(None)) == "ActorDiedError"), time.sleep(2)
     models = [ray.get_actor(f"model-{size}") for size in sizes]
     seen = [outcome(model.crash.remote()) and settled(model.size.remote) for model in models]
@@ -1486,6 +1487,7 @@ def cancelled_call_that_waits_in_a_plain_actor_may_run_unaware(log):
 
     def runs_unaware(actor, count):
         _, queued = actor.hold.remote(count), actor.send.remote()
+        # Ray does not tell the caller when a call or its cancellation has reached the actor's queue.
         log.until("began", count), time.sleep(0.5), ray.cancel(queued), time.sleep(0.5), log.add("go")
         return outcome(queued) == "TaskCancelledError" and log.all()[-1] == "False"
 
