@@ -54,7 +54,7 @@ from raft_actors.protocol.application_messages import (
 )
 from raft_actors.protocol.batches import encode_outcomes, split_batches, tagged_version
 from raft_actors.protocol.client_messages import Answer, Attempt, QueryAnswer, QueryDone, QueryFailed, Unknown
-from raft_actors.protocol.codec import COUNT_MAX, FieldReader, Malformed, join_fragments, pack_fields
+from raft_actors.protocol.codec import COUNT_MAX, FieldReader, Malformed, bad_snapshot, join_fragments, pack_fields
 
 STATE_HASH_BYTES: Final = 16
 BEGINNING: Final = bytes(STATE_HASH_BYTES)
@@ -342,9 +342,8 @@ class Applier:
         version = read_version(reader)
         applied_index, applied_term, state_hash = reader.read(int), reader.read(int), reader.read(bytes)
         if applied_index < 1 or applied_term < 0 or len(state_hash) != STATE_HASH_BYTES:
-            raise Malformed(
-                f"the snapshot has an invalid index ({applied_index}), term ({applied_term}) or state hash: "
-                "use another snapshot or backup"
+            raise bad_snapshot(
+                f"the snapshot has an invalid index ({applied_index}), term ({applied_term}) or state hash"
             )
         cure = "Shut the store down with flush=False, and start it"
         if self._versions is not None and (why := self._versions.snapshot_refusal(version, cure)):
@@ -540,10 +539,7 @@ def _read_provenance(reader: FieldReader, applied_index: int) -> Provenance:
     computed_by, agreed = reader.read(bytes), reader.read_count(applied_index)
     state_hash = reader.read(bytes)
     if len(computed_by) != DIRECTORY_ID_BYTES or len(state_hash) != STATE_HASH_BYTES:
-        raise Malformed(
-            "the snapshot's record of its origin has an invalid directory id or state hash: "
-            "use another snapshot or backup"
-        )
+        raise bad_snapshot("the snapshot's record of its origin has an invalid directory id or state hash")
     return Provenance(
         computed_by=DirectoryId(computed_by),
         agreed=HashPoint(index=LogIndex(agreed), state_hash=state_hash) if agreed else None,  # 0: `NOTHING_AGREED`

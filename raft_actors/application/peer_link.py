@@ -35,7 +35,7 @@ from raft_actors.network.names import peer_name
 from raft_actors.network.pending import Waits
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import Attached, encode_slice
-from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.codec import Malformed, version_mismatch
 from raft_actors.protocol.frames import PROPOSE_KINDS, FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import PeerEnded, encode_ended
 from raft_actors.protocol.slices import Slice
@@ -199,10 +199,7 @@ class PeerLink(asyncio.Protocol):
             case IpcKind.ARCHIVE_STATE:
                 self._server.peer_reports_archive(application_messages.ARCHIVE_STATE.decode(frame.payload))
             case _:
-                raise Malformed(
-                    f"the peer sent its server an unexpected frame of kind {frame.kind.name}: "
-                    "check that both sides run the same version of raft-actors"
-                )
+                raise version_mismatch(f"the peer sent its server an unexpected frame of kind {frame.kind.name}")
 
 
 ASK_AFTER_S: Final = 3.0

@@ -56,7 +56,7 @@ from raft_actors.protocol.batches import (
     WindowExceeded,
     checksum_commands,
 )
-from raft_actors.protocol.codec import FieldReader, Malformed, join_fragments, split_fragments
+from raft_actors.protocol.codec import FieldReader, bad_snapshot, join_fragments, split_fragments
 
 Run: TypeAlias = Callable[[list[bytes]], bytes]
 """Applies these commands, one or more, and returns their results as fragments."""
@@ -168,17 +168,16 @@ class Sessions:
         sessions = cls(limits)
         sessions.dropped_to = reader.read(int)
         if not NOTHING_DROPPED <= sessions.dropped_to <= applied_index:
-            raise Malformed(
+            raise bad_snapshot(
                 f"the snapshot has dropped sessions up to index {sessions.dropped_to}, which is impossible at its "
-                f"applied index {applied_index}: use another snapshot or backup"
+                f"applied index {applied_index}"
             )
         before_index, before_ms = 0, None
         for _ in range(reader.read_count(limits.sessions_max)):
             index, stamp_ms = reader.read(int), reader.read(int)
             if not before_index < index <= applied_index or (before_ms is not None and stamp_ms < before_ms):
-                raise Malformed(
-                    f"the snapshot lists a session last used at index {index} after one last used at {before_index}: "
-                    "use another snapshot or backup"
+                raise bad_snapshot(
+                    f"the snapshot lists a session last used at index {index} after one last used at {before_index}"
                 )
             sessions._read_clients(reader, index, stamp_ms)
             before_index, before_ms = index, stamp_ms
@@ -188,17 +187,12 @@ class Sessions:
     def _read_clients(self, reader: FieldReader, index: int, stamp_ms: int) -> None:
         count = reader.read_count(self.limits.sessions_max - len(self._sessions))
         if count == 0:
-            raise Malformed(
-                f"the snapshot lists an empty set of sessions for index {index}: use another snapshot or backup"
-            )
+            raise bad_snapshot(f"the snapshot lists an empty set of sessions for index {index}")
         before = b""
         for _ in range(count):
             client_id = ClientId(reader.read(bytes))
             if len(client_id) != CLIENT_ID_BYTES or client_id <= before or client_id in self._sessions:
-                raise Malformed(
-                    "the snapshot lists client sessions out of order, or one client twice: "
-                    "use another snapshot or backup"
-                )
+                raise bad_snapshot("the snapshot lists client sessions out of order, or one client twice")
             session = Session(index=index, stamp_ms=stamp_ms, acked_below=reader.read(int))
             self._read_applied(reader, session)
             self._put(client_id, session)
@@ -207,24 +201,24 @@ class Sessions:
     def _read_applied(self, reader: FieldReader, session: Session) -> None:
         previous = session.acked_below - 1
         if previous < -1:
-            raise Malformed("a session in the snapshot has a negative acked_below: use another snapshot or backup")
+            raise bad_snapshot("a session in the snapshot has a negative acked_below")
         bounded_count = 0
         for _ in range(reader.read_count(self.limits.commands_max + 1)):
             sequence, checksum, results = reader.read(int), reader.read(int), reader.read(bytes)
             command_count = len(split_fragments(results))
             if sequence <= previous or command_count == 0:
-                raise Malformed(
+                raise bad_snapshot(
                     f"a session in the snapshot has an empty or misordered batch ({command_count} results of sequence "
-                    f"{sequence}, after sequence {previous}): use another snapshot or backup"
+                    f"{sequence}, after sequence {previous})"
                 )
             session.keep(AppliedBatch(sequence, checksum, command_count, results))
             previous = sequence
             # The batch at `acked_below` is the client's oldest unfinished batch, which may exceed the window (rule 5).
             bounded_count += command_count if sequence > session.acked_below else 0
         if bounded_count > self.limits.commands_max:
-            raise Malformed(
-                f"a session in the snapshot keeps the results of {session.command_count} commands, more than the limit "
-                "allows: use another snapshot or backup"
+            raise bad_snapshot(
+                f"a session in the snapshot keeps the results of {session.command_count} commands, "
+                "more than the limit allows"
             )
 
     # -- one batch ----------------------------------------------------------------------------------------------------

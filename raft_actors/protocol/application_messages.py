@@ -32,7 +32,7 @@ from typing import Final, NewType, TypeAlias
 from raft_actors.common.system import socket_address
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
-from raft_actors.protocol.codec import Codec, Malformed
+from raft_actors.protocol.codec import Codec, Malformed, version_mismatch
 from raft_actors.protocol.entries import entry_parts, read_entries
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot as AwaitingFirstSnapshot
 from raft_actors.protocol.rejections import InDoubt as InDoubt
@@ -343,25 +343,16 @@ def encode_apply(
 def decode_apply(data: bytes) -> Apply:
     """Decode the joined parts from `encode_apply`. Raises `Malformed`."""
     if len(data) < _APPLY_HEAD.size or data[0] != EXCHANGE_VERSION:
-        raise Malformed(
-            f"{len(data)} bytes from the peer are not an apply call of version {EXCHANGE_VERSION}: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch(f"{len(data)} bytes from the peer are not an apply call of version {EXCHANGE_VERSION}")
     _, epoch, first_index, entry_count, proposal_count = _APPLY_HEAD.unpack_from(data)
     entries_at = _APPLY_HEAD.size + proposal_count * _PROPOSAL.size
     if entries_at > len(data):
-        raise Malformed(
-            f"the peer's apply call of {len(data)} bytes is cut off before its entries: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch(f"the peer's apply call of {len(data)} bytes is cut off before its entries")
     proposals: dict[LogIndex, int] = dict(_PROPOSAL.iter_unpack(data[_APPLY_HEAD.size : entries_at]))
     try:
         entries = read_entries(data, entries_at, entry_count)
     except Malformed as rejection:
-        raise Malformed(
-            f"the peer's apply call has broken entries ({rejection}): "
-            "check that both sides run the same version of raft-actors"
-        ) from rejection
+        raise version_mismatch(f"the peer's apply call has broken entries ({rejection})") from rejection
     return Apply(epoch=Epoch(epoch), first_index=LogIndex(first_index), entries=entries, proposals=proposals)
 
 
@@ -377,10 +368,7 @@ def encode_slice(slice_: Slice, data: bytes) -> bytes:
 def decode_slice(payload: bytes) -> tuple[Slice, memoryview]:
     """The reverse of `encode_slice`. Raises `Malformed`."""
     if len(payload) < _LENGTH.size:
-        raise Malformed(
-            "a snapshot slice is too short to hold its header: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch("a snapshot slice is too short to hold its header")
     head_end = _LENGTH.size + _LENGTH.unpack_from(payload)[0]
     return SLICE.decode(payload[_LENGTH.size : head_end]), memoryview(payload)[head_end:]
 

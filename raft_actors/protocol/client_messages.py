@@ -31,7 +31,7 @@ from raft_actors.protocol.batches import (
     WindowExceeded,
 )
 from raft_actors.protocol.batches import read_head as read_batch_head
-from raft_actors.protocol.codec import Codec, Malformed, join_fragments, split_fragments
+from raft_actors.protocol.codec import Codec, Malformed, join_fragments, split_fragments, version_mismatch
 from raft_actors.protocol.rejections import (
     AwaitingFirstSnapshot,
     InDoubt,
@@ -250,10 +250,7 @@ def decode_submit(data: bytes) -> tuple[Attempt, int]:
     _, timeout_ms, attempt, class_number, key_count = _SUBMIT.unpack_from(data)
     batch = data[_SUBMIT.size :]
     if class_number >= len(WriteClass):
-        raise Malformed(
-            f"a write request has the unknown class {class_number}: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch(f"a write request has the unknown class {class_number}")
     client_id, sequence, command_count = read_batch_head(batch)
     key = client_id, sequence, attempt
     return Attempt(
@@ -281,9 +278,7 @@ def decode_query(data: bytes) -> Query:
         requests, index = split_fragments(data, _FLUSH.size), _FLUSH.unpack_from(data)[-1]
         return query(consistency="linearizable", requests=requests, flush_index=index)
     if position >= len(CONSISTENCIES):
-        raise Malformed(
-            f"a query has the unknown consistency {position}: check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch(f"a query has the unknown consistency {position}")
     return query(consistency=CONSISTENCIES[position], requests=split_fragments(data, _QUERY.size))
 
 

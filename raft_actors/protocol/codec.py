@@ -68,6 +68,16 @@ class Malformed(RequestRejected, ValueError):
     """The bytes are not a message of this version: drop and count them, and check that both sides run the same code."""
 
 
+def version_mismatch(problem: str) -> Malformed:
+    """Returns the error for a message that cannot be decoded, with its likely cure."""
+    return Malformed(f"{problem}: check that both sides run the same version of raft-actors")
+
+
+def bad_snapshot(problem: str) -> Malformed:
+    """Returns the error for a snapshot that cannot be decoded, with its cure."""
+    return Malformed(f"{problem}: use another snapshot or backup")
+
+
 _Pack: TypeAlias = Callable[[Any], Any]
 """Turns a field's value into plain values for msgpack."""
 _Unpack: TypeAlias = Callable[[Any], Any]
@@ -117,9 +127,8 @@ class Codec(Generic[T]):
     def decode(self, data: bytes) -> T:
         """The message in `data`, every field checked. Raises `Malformed`, whatever the bytes are."""
         if type(data) is not bytes or data[:1] != self._version:
-            raise Malformed(
-                f"expected a message of version {self._version[0]}, but its first byte is {data[:1]!r}: "
-                "check that both sides run the same version of raft-actors"
+            raise version_mismatch(
+                f"expected a message of version {self._version[0]}, but its first byte is {data[:1]!r}"
             )
         try:
             require_whole(data, 1)
@@ -131,9 +140,8 @@ class Codec(Generic[T]):
                 max_ext_len=0,
             )
         except (ValueError, msgpack.UnpackException) as failure:
-            raise Malformed(
-                f"the message's {len(data)} bytes are not msgpack ({type(failure).__name__}): "
-                "check that both sides run the same version of raft-actors"
+            raise version_mismatch(
+                f"the message's {len(data)} bytes are not msgpack ({type(failure).__name__})"
             ) from failure
         message: T = self._unpack(raw)
         return message
@@ -171,10 +179,7 @@ def _plain(kind: type, expected: str, fits: Callable[[Any], bool] | None = None)
 
     def unpack(value: Any) -> Any:
         if type(value) is not kind or (fits is not None and not fits(value)):
-            raise Malformed(
-                f"expected {expected} in a message, got {_shape(value)}: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise _unexpected(expected, value)
         return value
 
     return unpack
@@ -192,10 +197,7 @@ _PLAIN: Final[dict[Any, _Unpack]] = {
 def _pair_for_tuple(pack: _Pack, unpack: _Unpack) -> _Pair:
     def unpack_tuple(value: Any) -> tuple[Any, ...]:
         if type(value) is not list:
-            raise Malformed(
-                f"expected a list in a message, got {_shape(value)}: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise _unexpected("a list", value)
         return tuple([unpack(item) for item in value])
 
     def pack_tuple(items: Any) -> list[Any]:
@@ -217,10 +219,7 @@ def _pair_for_enum(kind: type[Enum]) -> _Pair:
 
     def unpack_enum(value: Any) -> Enum:
         if type(value) is not int or value not in by_value:
-            raise Malformed(
-                f"expected a {kind.__name__} in a message, got {_shape(value)}: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise _unexpected(f"a {kind.__name__}", value)
         return by_value[value]
 
     return (lambda member: member.value), unpack_enum
@@ -240,10 +239,7 @@ def _pair_for_dataclass(kind: type[Any]) -> _Pair:
 
     def unpack_dataclass(value: Any) -> Any:
         if type(value) is not list or len(value) != len(unpacks):
-            raise Malformed(
-                f"expected the {len(unpacks)} fields of {kind.__name__} in a message, got {_shape(value)}: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise _unexpected(f"the {len(unpacks)} fields of {kind.__name__}", value)
         made = [unpack(item) for unpack, item in zip(unpacks, value, strict=False)]
         return kind(**dict(zip(names, made, strict=False)))
 
@@ -261,18 +257,16 @@ def _pair_for_union(kinds: Sequence[Any]) -> _Pair:
 
     def unpack_union(value: Any) -> Any:
         if type(value) is not list or not value or type(value[0]) is not int or not 0 <= value[0] < len(unpacks):
-            raise Malformed(
-                f"expected one of {[kind.__name__ for kind in kinds]} in a message, got {_shape(value)}: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise _unexpected(f"one of {[kind.__name__ for kind in kinds]}", value)
         return unpacks[value[0]](value[1:])
 
     return pack_union, unpack_union
 
 
-def _shape(value: Any) -> str:
-    """Describe a value's type and length, but not its content: user values do not belong in error messages."""
-    return f"{type(value).__name__} of {len(value)}" if isinstance(value, bytes | str | list) else type(value).__name__
+def _unexpected(expected: str, value: Any) -> Malformed:
+    """Names the value's type and length, but not its content: user values do not belong in error messages."""
+    length = f" of {len(value)}" if isinstance(value, bytes | str | list) else ""
+    return version_mismatch(f"expected {expected} in a message, got {type(value).__name__}{length}")
 
 
 # -- fragments: many byte strings as one ------------------------------------------------------------------------------
@@ -302,9 +296,8 @@ def count_fragments(data: bytes, start: int = 0) -> int:
             raise msgpack.ExtraData(None, None)
         count = _announced_count(memoryview(data)[start:])
     except (ValueError, msgpack.UnpackException) as failure:
-        raise Malformed(
-            f"{len(data) - start} bytes of a message are not a list of byte strings ({type(failure).__name__}): "
-            "check that both sides run the same version of raft-actors"
+        raise version_mismatch(
+            f"{len(data) - start} bytes of a message are not a list of byte strings ({type(failure).__name__})"
         ) from failure
     if count > ITEMS_MAX:
         raise Malformed(
@@ -345,15 +338,11 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
             ext_hook=_reject_element,
         )
     except (ValueError, msgpack.UnpackException) as failure:
-        raise Malformed(
-            f"{len(view)} bytes of a message are not a list of byte strings ({type(failure).__name__}): "
-            "check that both sides run the same version of raft-actors"
+        raise version_mismatch(
+            f"{len(view)} bytes of a message are not a list of byte strings ({type(failure).__name__})"
         ) from failure
     if type(fragments) is not list or not _ONLY_BYTES.issuperset(map(type, fragments)):
-        raise Malformed(
-            "a message holds other values where a list of byte strings is expected: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch("a message holds other values where a list of byte strings is expected")
     return fragments
 
 
@@ -432,9 +421,8 @@ class FieldReader:
         """Returns the next field. Raises `Malformed` if it has another type, or if the stream has ended."""
         value = self._next()
         if type(value) is not kind:
-            raise Malformed(
-                f"the snapshot has a field of type {type(value).__name__} where {kind.__name__} is expected: "
-                "use another snapshot or backup"
+            raise bad_snapshot(
+                f"the snapshot has a field of type {type(value).__name__} where {kind.__name__} is expected"
             )
         return value
 
@@ -444,26 +432,22 @@ class FieldReader:
         try:
             fields += islice(self._unpacker, most - 1)
         except (ValueError, msgpack.UnpackException) as broken:
-            raise Malformed("a field of the snapshot cannot be decoded: use another snapshot or backup") from broken
+            raise bad_snapshot("a field of the snapshot cannot be decoded") from broken
         if not _ONLY_BYTES.issuperset(map(type, fields)):
-            raise Malformed(
-                "the snapshot has a field of another type where bytes are expected: use another snapshot or backup"
-            )
+            raise bad_snapshot("the snapshot has a field of another type where bytes are expected")
         return fields
 
     def read_count(self, most: int) -> int:
         """A number from 0 to `most`. Raises `Malformed`."""
         count = self.read(int)
         if not 0 <= count <= most:
-            raise Malformed(
-                f"the snapshot has the number {count} where 0 to {most} is expected: use another snapshot or backup"
-            )
+            raise bad_snapshot(f"the snapshot has the number {count} where 0 to {most} is expected")
         return count
 
     def require_end(self) -> None:
         """Raises `Malformed` if any bytes remain."""
         if any(map(len, self.rest())):
-            raise Malformed("the snapshot has extra bytes after its end: use another snapshot or backup")
+            raise bad_snapshot("the snapshot has extra bytes after its end")
 
     def rest(self) -> Iterator[memoryview]:
         """Yields the rest of the stream. No more fields may be read afterwards."""
@@ -479,10 +463,10 @@ class FieldReader:
             except StopIteration:
                 pass
             except (ValueError, msgpack.UnpackException) as broken:
-                raise Malformed("a field of the snapshot cannot be decoded: use another snapshot or backup") from broken
+                raise bad_snapshot("a field of the snapshot cannot be decoded") from broken
             self._chunk_offset += len(self._chunk)
             chunk = next(self._chunks, None)
             if chunk is None:
-                raise Malformed("the snapshot is cut off: use another snapshot or backup")
+                raise bad_snapshot("the snapshot is cut off")
             self._chunk = chunk
             self._unpacker.feed(chunk)

@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raft_actors.core.types import WriteClass
-from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.codec import version_mismatch
 
 PAYLOAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """Longest payload that is read; the largest apply call and proposal are far below."""
@@ -125,9 +125,8 @@ class FrameReader:
             if self._head is None:
                 length, kind, number = _HEAD.unpack(whole)
                 if kind not in _KINDS or length > _BYTES_MAX[kind]:
-                    raise Malformed(
-                        f"received an invalid frame header (kind {kind}, length {length}) on a local socket: "
-                        "check that both sides run the same version of raft-actors"
+                    raise version_mismatch(
+                        f"received an invalid frame header (kind {kind}, length {length}) on a local socket"
                     )
                 self._head, self._missing_bytes = (_KINDS[kind], number), length
             else:

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.codec import version_mismatch
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 RELAY_ID_BYTES: Final = 16
@@ -43,8 +43,5 @@ def decode_frames(data: bytes) -> list[IpcFrame]:
     reader = FrameReader()
     frames = list(reader.feed(data))
     if not frames or reader.is_within_frame:
-        raise Malformed(
-            f"{len(data)} bytes between a relay and a server are not a sequence of complete frames: "
-            "check that both sides run the same version of raft-actors"
-        )
+        raise version_mismatch(f"{len(data)} bytes between a relay and a server are not a sequence of complete frames")
     return frames

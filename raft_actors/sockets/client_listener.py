@@ -22,7 +22,7 @@ from typing import Final, TypeAlias, cast
 from raft_actors.common.process import keep_from_forks
 from raft_actors.common.system import bind, configure_connection, same_user, socket_address
 from raft_actors.network.pending import Waits
-from raft_actors.protocol.codec import Malformed
+from raft_actors.protocol.codec import Malformed, version_mismatch
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 
 LOG: Final = logging.getLogger("raft_actors.application")
@@ -156,10 +156,7 @@ class ClientConnection(asyncio.Protocol):
     def _begin(self, frame: IpcFrame) -> None:
         method = self._methods.get(frame.kind)
         if method is None:
-            raise Malformed(
-                f"a client sent a frame of kind {frame.kind.name}, which is not a request: "
-                "check that both sides run the same version of raft-actors"
-            )
+            raise version_mismatch(f"a client sent a frame of kind {frame.kind.name}, which is not a request")
         own_number = self._calls.begin(partial(self._answer, frame.number))
         reply = partial(self._calls.end, own_number)
         try:
