@@ -16,6 +16,7 @@ from struct import Struct
 from typing import Any, Final
 
 from raft_actors.core.entries import Genesis, SnapshotMeta
+from raft_actors.core.events import HelloReceived, IncarnationEnded
 from raft_actors.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -86,6 +87,11 @@ class Hello:
     sender: MemberId
     incarnation: Incarnation
 
+    def as_event(self, now_ms: int) -> HelloReceived:
+        return HelloReceived(
+            now_ms=now_ms, cluster_id=self.cluster_id, sender=self.sender, incarnation=self.incarnation
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerEnded:
@@ -94,6 +100,11 @@ class PeerEnded:
     cluster_id: bytes
     member_id: MemberId
     incarnation: Incarnation
+
+    def as_event(self, now_ms: int) -> IncarnationEnded:
+        return IncarnationEnded(
+            now_ms=now_ms, cluster_id=self.cluster_id, member_id=self.member_id, incarnation=self.incarnation
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
