@@ -121,10 +121,12 @@ class LogSize:
         self._covered_bytes = log_bytes if was_fetched else self._being_covered_bytes
 
     def compacting(self, to: LogIndex) -> None:
+        """A compaction up to this entry was ordered; `compacted` follows."""
         self._files_base = max(self._files_base, to)
         self._unfinished_compactions += 1
 
     def compacted(self, removed_bytes: int) -> None:
+        """The log's files became smaller by this much."""
         self._unfinished_compactions -= 1
         self._covered_bytes = max(0, self._covered_bytes - removed_bytes)
         self._being_covered_bytes = max(0, self._being_covered_bytes - removed_bytes)

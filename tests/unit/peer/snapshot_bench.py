@@ -96,8 +96,8 @@ class Bench:
 
     def compacted(self, removed_bytes: int) -> Bench:
         """Starts and completes a compaction."""
-        self.manager.compacting(LogIndex(0))
-        self.manager.compacted(removed_bytes)
+        self.manager.log_size.compacting(LogIndex(0))
+        self.manager.log_size.compacted(removed_bytes)
         return self
 
     def taking(self) -> Bench:

@@ -131,7 +131,7 @@ def test_a_snapshot_during_a_replay_counts_only_the_applied_entries() -> None:
     assert not bench.poll().ports.asked
     bench.applied = 4
     bench.poll().complete(last=EntryId(1, 4))
-    assert bench.manager.bytes_since_snapshot(bench.log_bytes) == 6 * entry_bytes
+    assert bench.manager.log_size.bytes_since_snapshot(bench.log_bytes) == 6 * entry_bytes
 
 
 def emptied(*, snapshot_bytes: int, older_bytes: int, **options: bool) -> Bench:

@@ -274,7 +274,7 @@ class TestAnIdleLog:
         return bench.commits(10)
 
     def needs_compaction(self, bench: Bench) -> bool:
-        return bench.manager.needs_compaction(bench.log_bytes, bench.now_ms)
+        return bench.manager.log_size.needs_compaction(bench.log_bytes, bench.now_ms)
 
     def test_an_idle_log_with_newer_entries_gets_another_snapshot(self) -> None:
         bench = self.after_a_burst(snapshot_at=9)
@@ -298,7 +298,7 @@ class TestAnIdleLog:
     @pytest.mark.parametrize("snapshot_at", [9, 10])
     def test_nothing_is_decided_while_a_compaction_is_running(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at)
-        bench.manager.compacting(LogIndex(0))
+        bench.manager.log_size.compacting(LogIndex(0))
         assert not bench.poll(10 * IDLE_MS).slice_requests
         assert not self.needs_compaction(bench)
 
