@@ -27,7 +27,7 @@ from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
 from raft_actors.cluster.shipping.job_environment import environment_advice
 from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
-from raft_actors.common.clock import REAL, ClientRuntime
+from raft_actors.common.clock import REAL, ClientRuntime, TimeLimit
 from raft_actors.common.closing import Closing
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.fault_lists import read_list
@@ -138,17 +138,15 @@ class Faults(RuleBuilder[str | None], Closing):
         """
         if role not in ROLES:
             raise ConfigError(f"{role!r} is not a role: pass 'leader' or 'follower'")
-        deadline_s = self._runtime.now_s() + limit_s(timeout_s)
-        while True:
-            ask_s = min(ASK_S, max(POLL_S, deadline_s - self._runtime.now_s()))
-            if role in (members := self._ask("pick", [role], ask_s)):
-                return int(members[role])
-            if self._runtime.now_s() >= deadline_s:
+        limit = TimeLimit(limit_s(timeout_s), self._runtime.now_s)
+        while role not in (members := self._ask("pick", [role], min(ASK_S, max(POLL_S, limit.left_s)))):
+            if limit.has_passed:
                 raise FaultFailed(
                     f"store {self.group!r} had no {role} within {timeout_s:g} s: end the faults that separate its "
                     f"members or keep them down; on Ray, {shell_command(self.group, 'status')} shows which members run"
                 )
-            self._sleep_until_next_poll(deadline_s)
+            self._runtime.sleep(min(POLL_S, limit.left_s))
+        return int(members[role])
 
     # -- the network --------------------------------------------------------------------------------------------------
 
@@ -234,14 +232,14 @@ class Faults(RuleBuilder[str | None], Closing):
         Raises:
             FaultFailed: Fewer are held after `timeout_s`.
         """
-        deadline_s = self._runtime.now_s() + limit_s(timeout_s)
+        limit = TimeLimit(limit_s(timeout_s), self._runtime.now_s)
         while len(found := self.held(**where)) < count:
-            if self._runtime.now_s() >= deadline_s:
+            if limit.has_passed:
                 raise FaultFailed(
                     f"only {len(found)} of the {count} expected messages were held back within {timeout_s:g} s: first "
                     "block the connection with faults.cut(src, dst, held=True), then make src send to dst"
                 )
-            self._sleep_until_next_poll(deadline_s)
+            self._runtime.sleep(min(POLL_S, limit.left_s))
         return found
 
     def deliver(self, *calls: HeldCall) -> None:
@@ -480,9 +478,6 @@ class Faults(RuleBuilder[str | None], Closing):
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _sleep_until_next_poll(self, deadline_s: float) -> None:
-        self._runtime.sleep(max(0.0, min(POLL_S, deadline_s - self._runtime.now_s())))
-
     def _pick_now(self, nodes: Sequence[Node]) -> dict[Node, int]:
         """Returns the members for the roles among one call's nodes. Awaits no election, as the fault would be late."""
         roles = [role for role in ROLES if role in nodes]
@@ -598,9 +593,9 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
         if (state := state_of(injector)) is not None and state.state == "PENDING_CREATION":
             ray.kill(injector, no_restart=True)
         raise FaultFailed(f"{failure}{environment_advice()}") from failure
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     while missing := (running := _running(name)) - set(faults.subscribers()):
-        if time.monotonic() > deadline_s:
+        if limit.has_passed:
             raise FaultFailed(
                 f"members {sorted(missing)} of store {name!r} did not connect to the fault injector within "
                 f"{timeout_s:g} s: check them with {shell_command(name, 'status')}, then connect again"

@@ -38,6 +38,7 @@ import psutil
 import ray
 from ray.exceptions import RayError
 
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.system import file_size_limits, file_size_limits_command, set_file_size_limits, sync
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, FaultFailed, TargetGone
@@ -501,8 +502,8 @@ def _command(process: psutil.Process) -> str:
 
 def _becomes(process: psutil.Process, *states: str) -> bool:
     """Whether the process reaches one of these states within `GONE_S`."""
-    deadline_s = time.monotonic() + GONE_S
-    while (seen := _state(process)) not in states and time.monotonic() < deadline_s:
+    limit = TimeLimit(GONE_S)
+    while (seen := _state(process)) not in states and not limit.has_passed:
         time.sleep(POLL_S)
     return seen in states
 

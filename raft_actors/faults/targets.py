@@ -9,10 +9,10 @@ one for its majority, so the fault hits a member that writes wait for, and not a
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
+from raft_actors.common.clock import TimeLimit
 from raft_actors.core.configuration import majority
 from raft_actors.core.incarnations import succession_order
 from raft_actors.core.types import MemberId
@@ -31,13 +31,13 @@ async def find_roles(
 
     Each of the `questions` asks its member for its status. The follower is none of the `excluded` members.
     """
-    deadline_s = time.monotonic() + timeout_s
+    limit = TimeLimit(timeout_s)
     tasks = {asyncio.create_task(question): member for member, question in questions.items()}
     pending = set(tasks)
     found: dict[Node, int] = {}
     try:
-        while pending and (left_s := deadline_s - time.monotonic()) > 0:
-            _, pending = await asyncio.wait(pending, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        while pending and not limit.has_passed:
+            _, pending = await asyncio.wait(pending, timeout=limit.left_s, return_when=asyncio.FIRST_COMPLETED)
             found = roles_in([row for task in tasks if task.done() and (row := task.result())], rules, excluded)
             if _is_decided(found, wanted, {tasks[task] for task in pending}.difference(excluded)):
                 break

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raft_actors import FaultFailed
+from raft_actors.common.clock import TimeLimit
 from raft_actors.faults import control
 from raft_actors.network import actors
 
@@ -46,6 +47,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
         monkeypatch.setattr(control, "supply_nodes", lambda: None)
         monkeypatch.setattr(control, "ray", fake_ray)
         monkeypatch.setattr(control, "time", world)
+        monkeypatch.setattr(control, "TimeLimit", lambda timeout_s: TimeLimit(timeout_s, world.monotonic))
         monkeypatch.setattr(control, "pin_here", dict)
         monkeypatch.setattr(control, "group_options", lambda *_: {"faults": True, "storage": "FileStorage.open"})
         monkeypatch.setattr(control, "_running", lambda _: {0, 1, 2})
