@@ -90,26 +90,22 @@ class Transit:
                 self._undecided.append((message, size_bytes, arrive, lost, dropped))
             return False
         outcome = self.plan.outcome(message, self._rng, size_bytes)
-        is_untouched = not outcome.held_until_healed and outcome.delays_ms == (0,)  # one delivery, without delay
-        if not is_untouched:
-            if len(self._late) + len(self._held) >= UNDER_WAY_MAX:
-                self._later(now_ms, lost)
-            elif outcome.held_until_healed:
-                seen = HeldCall(next(self._numbers), message, now_ms)
-                self._held[seen.number] = _Held(seen, outcome.delays_ms, arrive, lost)
-            elif outcome.delays_ms:
-                for delay_ms in outcome.delays_ms:
-                    self._later(now_ms + delay_ms, arrive)
-            else:  # no delivery: the message is lost, and its caller is told so later
-                told_ms = (
-                    self._rng.randint(*LOST_CALL_TIMEOUT_MS)
-                    if outcome.fails_after_ms is None
-                    else outcome.fails_after_ms
-                )
-                self._later(now_ms + told_ms, lost)
-                dropped(told_ms)
-            return False
-        return True
+        if not outcome.held_until_healed and outcome.delays_ms == (0,):  # one delivery, without delay
+            return True
+        if len(self._late) + len(self._held) >= UNDER_WAY_MAX:
+            self._later(now_ms, lost)
+        elif outcome.held_until_healed:
+            seen = HeldCall(next(self._numbers), message, now_ms)
+            self._held[seen.number] = _Held(seen, outcome.delays_ms, arrive, lost)
+        elif outcome.delays_ms:
+            for delay_ms in outcome.delays_ms:
+                self._later(now_ms + delay_ms, arrive)
+        else:  # no delivery: the message is lost, and its caller is told so later
+            if (told_ms := outcome.fails_after_ms) is None:
+                told_ms = self._rng.randint(*LOST_CALL_TIMEOUT_MS)
+            self._later(now_ms + told_ms, lost)
+            dropped(told_ms)
+        return False
 
     def set_rules(self, rules: Iterable[Rule], now_ms: int) -> None:
         """Replaces all rules with these, and releases the messages that they do not hold."""
