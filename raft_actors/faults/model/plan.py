@@ -438,9 +438,6 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
 
     # -- counts --------------------------------------------------------------------------------------------------------
 
-    def rows(self) -> list[dict[str, object]]:
-        return [rule.row() for rule in self.rules]
-
     def counts(self) -> list[dict[str, int | str]]:
         """The outcomes of all messages, a row for each link (`src` to `dst`), method and part that had any. `offered`
         counts all, `size_bytes` their bytes; each was `untouched`, or at least one of the others. `delayed` and

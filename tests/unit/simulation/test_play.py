@@ -151,7 +151,7 @@ class TestOverlaps:
                     )
             active = sim._injector._process_faults._lasting.active
             found: dict[object, object] = {name: each.fault.params.get("stop_ms") for (_, name), each in active.items()}
-            found |= {row["part"]: row["probability"] for row in sim._world.plan.rows()}
+            found |= {rule.part: rule.probability for rule in sim._world.plan.rules}
             assert found == expected
             server, peer = sim._world.members[MemberId(2)].application, sim._world.members[MemberId(2)].peer
             assert (peer and peer.paused, server and server.paused) == (2 in expected, "s2" in expected)

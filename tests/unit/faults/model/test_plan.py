@@ -224,7 +224,7 @@ class TestCombining:
         plan.drop(request=0.5, src="c3")
         for share in (0, 0.1, 0):
             plan.drop(request=share, reply=0)
-        assert [row["probability"] for row in plan.rows()] == [0.5, 0, 0]
+        assert [rule.row()["probability"] for rule in plan.rules] == [0.5, 0, 0]
 
     def test_rules_of_different_kinds_combine(self) -> None:
         plan = Plan()
@@ -241,7 +241,7 @@ class TestCombining:
             plan.drop(request=probability, dst=1)
             plan.drop(reply=probability, dst=1)
             plan.reorder(probability)
-        assert [row.get("probability") for row in plan.rows()] == [0.3, 0.3, 0.3]
+        assert [rule.row().get("probability") for rule in plan.rules] == [0.3, 0.3, 0.3]
 
 
 class TestNetwork:
@@ -325,7 +325,7 @@ class TestHeal:
         assert len(plan.rules) == 12
         plan.heal()
         assert plan.rules == ()
-        assert plan.rows() == []
+        assert plan.rules == ()
         rng = Random(3)
         for message in (request(0, 1), reply(1, 0), request("c1", "s2"), request(2, 0, "request_vote")):
             assert plan.outcome(message, rng) == INTACT
@@ -360,7 +360,7 @@ class TestHeal:
         plan.delay((1, 1))
         plan.unreliable(False)
         plan.long_reordering(False)
-        assert [row["kind"] for row in plan.rows()] == ["delay"]
+        assert [rule.row()["kind"] for rule in plan.rules] == ["delay"]
 
 
 class TestCounts:
@@ -447,7 +447,7 @@ class TestValues:
         plan.isolate(0, held=True)
         plan.drop(reply=0.0, src=0, method="request_vote")
         plan.partition([0], ["c1"])
-        assert plan.rows() == [
+        assert [rule.row() for rule in plan.rules] == [
             {"kind": "isolate", "held": True, "node": 0},
             {
                 "kind": "drop",
