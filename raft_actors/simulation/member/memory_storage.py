@@ -71,10 +71,11 @@ class MemoryStorage:
         if reset is not None:
             self._state.apply(reset)
             disk.groups.append((reset,))
-        self._log_bytes = self._entry_bytes()
+        self.log_bytes = self._entry_bytes()
+        """Bytes that the entries would take."""
         disk.start_count += 1
         disk.holder = self
-        self._recovered = Recovered(
+        self.recovered = Recovered(
             incarnation=Incarnation(directory_id=disk.directory_id, start_count=disk.start_count),
             genesis=self._state.genesis,
             hard_state=self._state.hard_state,
@@ -84,6 +85,7 @@ class MemoryStorage:
             torn_bytes=0,
             damaged_snapshots=(),
         )
+        """What `open` found; does not change with later writes. A compaction lets its entries go."""
 
     @classmethod
     def open(cls, disk: MemoryDisk, *, group: str, member_id: MemberId) -> MemoryStorage:
@@ -91,25 +93,11 @@ class MemoryStorage:
         if disk.owner not in (None, (group, member_id)):
             raise StorageError(f"this disk belongs to member {disk.owner}; give each member its own")
         if disk.holder is not None:
-            raise DirectoryLocked("this disk is in use; close or crash the storage that holds it", holder="in memory")
+            raise DirectoryLocked("this disk is in use; close the storage that holds it", holder="in memory")
         if disk.broken:
             raise StorageFailed("this disk is broken; fix it, then open it again")
         disk.owner = (group, member_id)
         return cls(disk)
-
-    def crash(self) -> None:
-        """End without closing, as SIGKILL or a power cut does: the disk is free, this object is of no use any more."""
-        self._release()
-
-    @property
-    def recovered(self) -> Recovered:
-        """What `open` found; does not change with later writes. A compaction lets its entries go."""
-        return self._recovered
-
-    @property
-    def log_bytes(self) -> int:
-        """Bytes that the entries would take."""
-        return self._log_bytes
 
     def write_genesis(self, genesis: Genesis) -> None:
         self._require_usable()
@@ -148,14 +136,17 @@ class MemoryStorage:
         disk = self.disk
         assert to in disk.snapshots, f"compaction to {to}, and the snapshots are {list(disk.snapshots)}"
         self._state.compact(to)
-        self._recovered = replace(self._recovered, entries=())
+        self.recovered = replace(self.recovered, entries=())
         disk.compacted, disk.groups = self._read(), []
         disk.compacted.compact(to)
         disk.snapshots = {index: each for index, each in disk.snapshots.items() if index >= to}
-        self._log_bytes = self._entry_bytes()
+        self.log_bytes = self._entry_bytes()
 
     def close(self) -> None:
-        self._release()
+        """Frees the disk. Writes nothing, so it also stands for SIGKILL or a power cut."""
+        self._closed = True
+        if self.disk.holder is self:
+            self.disk.holder = None
 
     def _read(self) -> LogState:
         """The state that the disk's groups add up to."""
@@ -178,17 +169,12 @@ class MemoryStorage:
         self.disk.groups.append(group)
         for record in group:
             if isinstance(record, Append):
-                self._log_bytes += sum(entry.size_bytes for entry in record.entries)
+                self.log_bytes += sum(entry.size_bytes for entry in record.entries)
             elif isinstance(record, Truncate | Reset):
-                self._log_bytes = self._entry_bytes()  # rare: counted again
+                self.log_bytes = self._entry_bytes()  # rare: counted again
 
     def _entry_bytes(self) -> int:
         return sum(entry.size_bytes for entry in self._state.entries)
-
-    def _release(self) -> None:
-        self._closed = True
-        if self.disk.holder is self:
-            self.disk.holder = None
 
     def _require_usable(self) -> None:
         assert not self._closed, "the storage was closed"

@@ -53,7 +53,7 @@ class MemoryDisks:
     def kill(self, member_id: MemberId) -> None:
         disk = self._disks.get(member_id)  # None: it was wiped, and nobody has opened it since
         if disk is not None and disk.holder is not None:
-            disk.holder.crash()
+            disk.holder.close()
 
     def power_cut(self, member_id: MemberId) -> None:
         self.kill(member_id)

@@ -101,7 +101,7 @@ class TestMemoryStorage(StorageContract):
         return MemoryStorage.open(self.disk, group=group, member_id=member_id)
 
     def crash(self, storage):
-        storage.crash()
+        storage.close()
 
     def break_disk(self):
         self.disk.broken = True
