@@ -40,7 +40,7 @@ from raft_actors.errors import RecoveryRejected, StorageError
 from raft_actors.protocol.entries import CHUNK_BYTES_MAX, successor_cluster_id
 from raft_actors.storage.directory import exchange_archive_path
 from raft_actors.storage.files import Files, closed_after
-from raft_actors.storage.inspection import STAGING_SUFFIX
+from raft_actors.storage.inspection import STAGING_SUFFIX, configuration_in_force
 from raft_actors.storage.interface import Recovered, SnapshotSink
 from raft_actors.storage.protection import check_owners
 from raft_actors.storage.wal import FileStorage
@@ -181,14 +181,13 @@ class RestoreWriter:
     def _verify(self, last: LogIndex, term: Term) -> None:
         with closing(self._target.open(self._target.beside, self._files)) as storage:
             found = storage.recovered
-        last_found = found.entries[-1].index if found.entries else found.base.index
         assert is_restored(found), "a directory whose restore finished has a genesis and a term"
         assert found.genesis == self.genesis, "another genesis than the one that was written"
-        assert (found.snapshot, last_found, found.hard_state) == (
+        assert (found.snapshot, found.last.index, found.hard_state) == (
             self._meta,
             last,
             HardState(term=term, voted_for=None),
-        ), f"a restored directory with {found.snapshot} and entries up to {last_found} in {found.hard_state}"
+        ), f"a restored directory with {found.snapshot} and entries up to {found.last.index} in {found.hard_state}"
 
 
 def stage(target: RestoreTarget, source: RestoreSource, first: Command | None = None) -> Genesis:
@@ -287,12 +286,13 @@ def rename_into_place(target: RestoreTarget) -> None:
 def member_source(target: RestoreTarget, storage: FileStorage) -> RestoreSource:
     """Returns all that the member's old directory holds. `storage` must stay open. Raises `RecoveryRejected`."""
     old, snapshot = storage.recovered, storage.recovered.snapshot
-    if old.genesis is None:
+    _, configuration = configuration_in_force(old, snapshot)
+    if old.genesis is None or configuration is None:
         raise RecoveryRejected(
             f"member {target.member_id} of store {target.group!r} never belonged to a cluster, so its data directory "
             "is empty: recover from another member"
         )
-    slots = configuration_of(old, old.genesis).slots(preferred=target.member_id)
+    slots = configuration.slots(preferred=target.member_id)
     if target.member_id not in slots:
         raise RecoveryRejected(
             f"member {target.member_id} of store {target.group!r} was removed from the store, according to its own "
@@ -308,11 +308,3 @@ def member_source(target: RestoreTarget, storage: FileStorage) -> RestoreSource:
     entries = [entry for entry in old.entries if entry.index > covered.index]
     last = entries[-1].id if entries else covered
     return RestoreSource(old.genesis, slots, snapshot, chunks(), entries, old.hard_state.term, last)
-
-
-def configuration_of(recovered: Recovered, genesis: Genesis) -> Configuration:
-    """Returns the configuration in force: the newest in the log, committed or not (dissertation §4.1)."""
-    for entry in reversed(recovered.entries):
-        if isinstance(entry.payload, Configuration):
-            return entry.payload
-    return genesis.configuration if recovered.snapshot is None else recovered.snapshot.configuration
