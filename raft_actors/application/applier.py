@@ -183,7 +183,7 @@ class Applier:
         """`machine` and `sessions` follow the genesis record. `limits` are local to this process, and so is `ended`,
         which holds the attempts that ended at earlier appliers. `versions` are those of a user's class."""
         limits = limits or HostLimits()
-        self._machine = machine
+        self.machine = machine
         self._batch_machine = BatchMachine(machine)
         self._sessions = Sessions(sessions)
         self._state_hash = StateHash(limits.hash_points_max)
@@ -206,10 +206,6 @@ class Applier:
         """Provenance of the snapshot that this state was restored from; None: every entry was applied here."""
         self.slow_calls = SlowCalls()
         """Times the machine's methods, if the server replaces it with one that has a clock."""
-
-    @property
-    def machine(self) -> StateMachine:
-        return self._machine
 
     @property
     def applied(self) -> EntryId:
@@ -352,7 +348,7 @@ class Applier:
         sessions = Sessions.read(self._sessions.limits, reader, applied_index)
         if self._versions is None:  # the store checks by itself that it has read everything
             with contained():
-                self._machine.restore(reader.rest())
+                self.machine.restore(reader.rest())
         else:
             self._restore_class(_WatchedChunks(reader.rest()), is_own_version=version == self._versions.own)
         self._sessions = sessions
@@ -432,7 +428,7 @@ class Applier:
         """Call `restore` of a user's class, and raise unless the class has got its whole state."""
         with contained():
             try:
-                self._machine.restore(iter(chunks))
+                self.machine.restore(iter(chunks))
             except (Exception, SystemExit) as failure:
                 raise MachineFailed(_describe_failure(failure)) from failure
             finally:
@@ -450,7 +446,7 @@ class Applier:
     def _machine_snapshot(self) -> Iterator[bytes]:
         with contained():
             try:
-                yield from map(partial(_bytes, "snapshot"), self._machine.snapshot())
+                yield from map(partial(_bytes, "snapshot"), self.machine.snapshot())
             except (Exception, SystemExit) as failure:
                 if self._versions is None:
                     raise
@@ -464,7 +460,7 @@ class Applier:
         self.slow_calls.begin()
         for request in requests:
             try:
-                result = _bytes("query", self._machine.query(request))
+                result = _bytes("query", self.machine.query(request))
             except BaseException as failure:  # sys.exit() as well (machine.contained)
                 failed.append(QueryFailed(position=len(results), why=_describe_failure(failure)))
                 result = b""
@@ -477,7 +473,7 @@ class Applier:
 
     def _reported(self, name: str) -> int | None:
         """Returns an optional property of the machine; None if it has none, or means something else by that name."""
-        number = getattr(self._machine, name, None)
+        number = getattr(self.machine, name, None)
         return number if type(number) is int and 0 <= number <= COUNT_MAX else None
 
     def _run(self, index: LogIndex, commands: list[bytes]) -> bytes:
@@ -491,7 +487,7 @@ class Applier:
                 )
             if not _ONLY_BYTES.issuperset(map(type, results)):
                 for result in results:
-                    _bytes("apply_batch" if hasattr(self._machine, "apply_batch") else "apply", result)
+                    _bytes("apply_batch" if hasattr(self.machine, "apply_batch") else "apply", result)
             return join_fragments(results)
         except BaseException as failure:
             raise self._stop(index, failure) from failure

@@ -249,10 +249,8 @@ class Server:
 
     async def _restore(self, restore: Restore, link: LinkToPeer) -> bool:
         """Replace the state with the peer's snapshot. Returns False on failure; the caller then retries."""
-        if self.applier is not None:
-            self.applier.detach()
-            self._deliver()
-            self.applier = None
+        self._detach_applier()
+        self.applier = None
         self.error = f"it reads the peer's snapshot of index {restore.index}"
         began_s = self._ports.now_s()
         self.is_restoring = True
@@ -336,11 +334,8 @@ class Server:
         assert self._epoch is not None, "attached without having asked"
         assert self.link is not None, "attached through nothing"
         self._ports.watch_peer(attached)
-        keeps_state = self.applier is not None and attached.first_index == self.applier.applied_index + 1
-        if self.applier is None or not keeps_state:
-            if self.applier is not None:
-                self.applier.detach()
-                self._deliver()
+        if self.applier is None or attached.first_index != self.applier.applied_index + 1:
+            self._detach_applier()
             self.applier = self._new_applier(attached.settings)
         self.applier.slow_calls = SlowCalls(f"store={self._group} member={self._member_id}", self._ports.now_s)
         self.applier.attach(self._epoch)
@@ -415,6 +410,10 @@ class Server:
         if self._attach_answer is not None:
             settle(self._attach_answer, application_messages.NotReady(why=self.error))
         if self.applier is not None and self.applier.stopped is None and self.applier.epoch is not None:
+            self._detach_applier()
+
+    def _detach_applier(self) -> None:
+        if self.applier is not None:
             self.applier.detach()
             self._deliver()
 

@@ -108,7 +108,6 @@ class SnapshotSender:
                 slicer = StateSlicer(applier.applied, applier.snapshot(asked.provenance))
                 self._slow_calls.end("snapshot")
             except Exception as failure:
-                self._giving = None
                 self._reject(asked.job, failure, link)
                 return
             giving = self._giving = OutgoingSnapshot(asked.job, slicer, asked)
@@ -123,7 +122,6 @@ class SnapshotSender:
             found = await self._slice(giving)
         except Exception as failure:
             if self._giving is giving:
-                self._giving = None
                 self._reject(asked.job, failure, link)
             return
         finally:
@@ -146,6 +144,7 @@ class SnapshotSender:
         return reply.found
 
     def _reject(self, job: int, failure: Exception, link: SliceReceiver) -> None:
+        self._giving = None
         why = type(failure).__name__  # in the store, the exception's text could show keys and values
         if isinstance(failure, MachineFailed):
             why = f"{SNAPSHOT_RAISED} with {failure}"

@@ -143,7 +143,7 @@ def attached_applier(
 
 def replace_machine(applier: Applier, machine: StateMachine) -> None:
     """Swaps the applier's state machine, so that its results diverge from now on."""
-    applier._machine, applier._batch_machine = machine, BatchMachine(machine)
+    applier.machine, applier._batch_machine = machine, BatchMachine(machine)
 
 
 def apply(applier: Applier, first_index: int, *entries: Committed) -> Applied:

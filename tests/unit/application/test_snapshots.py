@@ -123,10 +123,10 @@ class TestRoundTrip:
         original = applier(Lazy())
         original.attach(EPOCH)
         apply(original, 1, *entries(5, 20))
-        count = len(original._machine.commands)
+        count = len(original.machine.commands)
         fragments = original.snapshot(OWN)
         apply(original, 21, *entries(6, 20))
-        assert len(original._machine.commands) > count
+        assert len(original.machine.commands) > count
         assert list(fragments)[-1] == b"%d" % count
 
     @pytest.mark.long
