@@ -135,6 +135,7 @@ WAIT: Final = number(f"seconds from 0 to {DAY_S:g}, or None for no limit", lambd
 TIME_LIMIT: Final = number("seconds, at least 0", lambda s: s >= 0)
 """Any other limit, such as that of a start. It may be `math.inf`."""
 DURATION: Final = number("seconds, finite and at least 0", lambda s: 0 <= s < math.inf)
+MILLISECONDS: Final = number("milliseconds, finite and at least 0", lambda ms: 0 <= ms < math.inf)
 SHARE: Final = number("a number from 0 to 1", lambda share: 0 <= share <= 1)
 
 

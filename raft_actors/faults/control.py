@@ -26,7 +26,7 @@ from raft_actors.cluster.members.actors import packed
 from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
 from raft_actors.cluster.shipping.job_environment import environment_advice
 from raft_actors.cluster.shipping.packages import with_packages
-from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
+from raft_actors.common.checks import DURATION, MILLISECONDS, TIME_LIMIT, checked
 from raft_actors.common.clock import REAL, ClientRuntime, TimeLimit
 from raft_actors.common.closing import Closing
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
@@ -37,7 +37,6 @@ from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node,
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S, ASK_S
-from raft_actors.faults.validation import MILLISECONDS
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_dead_connection
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name, shell_command

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
-from raft_actors.common.checks import DURATION, checked
+from raft_actors.common.checks import DURATION, MILLISECONDS, checked
 from raft_actors.errors import ConfigError, FaultFailed
 from raft_actors.faults.fault_log import FAULTS_MAX
 from raft_actors.faults.model.plan import RuleBuilder
@@ -34,7 +34,7 @@ from raft_actors.faults.model.rules import (
     plain,
     with_members,
 )
-from raft_actors.faults.validation import MILLISECONDS, check_kill, check_scope, process_names
+from raft_actors.faults.validation import check_kill, check_scope, process_names
 
 LOG: Final = logging.getLogger("raft_actors.faults")
 WAITING_MAX: Final = 10_000

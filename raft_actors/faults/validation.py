@@ -6,12 +6,10 @@ processes, and None for both. Each function raises `FaultFailed`.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
 from typing import Final
 
 from raft_actors.client.operation import OperationKind
-from raft_actors.common.checks import number
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.model.rules import ROLES, Node, Part, Rule, member_of_node
 from raft_actors.peer.environment import METHODS as RPCS
@@ -25,7 +23,6 @@ METHODS: Final = frozenset(
     }
 )
 """Methods that members call on each other, and that clients call on servers."""
-MILLISECONDS: Final = number("milliseconds, finite and at least 0", lambda ms: 0 <= ms < math.inf)
 
 
 def check_scope(rule: Rule) -> None:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
-from raft_actors.common.checks import checked, each, number
+from raft_actors.common.checks import MILLISECONDS, checked, each
 from raft_actors.errors import ConfigError
 
 RangeMs: TypeAlias = tuple[float, float]
 
-_MILLISECONDS: Final = each(number("milliseconds, finite and at least 0", lambda ms: 0 <= ms < math.inf))
-
 
 def _range_ms(name: str, value: object) -> RangeMs:
-    bounds = _MILLISECONDS(name, value) if isinstance(value, Iterable) else []
+    bounds = each(MILLISECONDS)(name, value) if isinstance(value, Iterable) else []
     if len(bounds) != 2 or bounds[0] > bounds[1]:
         raise ConfigError(f"{name} must be the least and the most milliseconds, in this order: write {name}=(1, 2.5)")
     return bounds[0], bounds[1]
