@@ -61,7 +61,7 @@ class RunClock:
     def is_of(self, other: RunClock | None) -> bool:
         """Whether both clocks belong to the same run."""
         # `shifted` changes only `utc_start_ns`, so that field is left out of the comparison.
-        return other is not None and self.shifted(0) == replace(other, utc_start_ns=self.utc_start_ns)
+        return other is not None and self == replace(other, utc_start_ns=self.utc_start_ns)
 
 
 COMPARISONS: Final = 8
@@ -166,19 +166,16 @@ class RowBuffer:
 
     def take(self) -> list[tuple[str, Lines]]:
         """Empties the buffer and returns its rows, encoded as lines."""
-        taken: list[tuple[str, Row | Lines]] = []
+        rows: dict[str, list[Row]] = {}
+        written: list[tuple[str, Lines]] = []
         with contextlib.suppress(IndexError):  # another thread may take some of them
             for _ in range(len(self._waiting)):
                 frame, each, weight = self._waiting.popleft()
                 self._count -= weight
-                taken.append((frame, each))
-        rows: dict[str, list[Row]] = {}
-        written: list[tuple[str, Lines]] = []
-        for frame, each in taken:
-            if isinstance(each, Lines):
-                written.append((frame, each))
-            else:
-                rows.setdefault(frame, []).append(each)
+                if isinstance(each, Lines):
+                    written.append((frame, each))
+                else:
+                    rows.setdefault(frame, []).append(each)
         return [*written, *((frame, lines_of(frame, some)) for frame, some in rows.items())]
 
     def shut(self) -> None:
