@@ -1,7 +1,8 @@
 """Autoscaling by the length of a task queue. This code runs in Serve's controller, and must never block its loop.
 
 Serve calls `QueueLengthPolicy` repeatedly. Each call answers from the latest known length of the queue, and starts the
-next poll of the store if one is due.
+next poll of the store if one is due. Running tasks count too: Serve 2.61's own policy for task consumers leaves them
+out, and so ends the last replica in the middle of a task.
 """
 
 from __future__ import annotations
