@@ -137,11 +137,11 @@ class ProcessFaults:
 
     # -- ends of processes --------------------------------------------------------------------------------------------
 
-    async def kill(self, node: Node, only: str | None, stay_down: bool) -> bool:
+    async def kill(self, node: Node, only: str | None, stay_down: bool) -> None:
         check_kill(node, only, stay_down)
         params = {"only": only, "stay_down": stay_down, **role_params([node])}
         if stay_down and self._lasting.join_downtime(member_number(node), params, now_ns()):
-            return True
+            return
         processes = await self._processes(node, only)
         fault = await self._begin("kill", node, processes, params)
         if stay_down:
@@ -150,9 +150,8 @@ class ProcessFaults:
         else:
             await self._inject(fault, processes, "kill")
         self._note_killed(processes)
-        return True
 
-    async def remove_actor(self, node: Node, only: str | None) -> bool:
+    async def remove_actor(self, node: Node, only: str | None) -> None:
         """Kills the node's actors without a restart, so that the keeper has to recreate them."""
         processes = await self._processes(node, only)
         fault = await self._begin("remove_actor", node, processes, {"only": only})
@@ -161,7 +160,6 @@ class ProcessFaults:
                 ray.kill(actor, no_restart=True)
         await self._inject(fault, processes, "kill_rest")  # Ray may have been faster
         self._note_killed(processes)
-        return True
 
     async def restart(self, node: Node) -> bool:
         """Lets a member that is kept down run again, and returns whether it was down. Asks all agents, because any may
@@ -178,12 +176,11 @@ class ProcessFaults:
         self._lasting.end_downtime(member, now_ns())
         return True in answers
 
-    async def wipe(self, node: Node) -> bool:
+    async def wipe(self, node: Node) -> None:
         processes = await self._processes(member_number(node), None)
         fault = await self._begin("wipe", node, processes, {})
         await self._inject(fault, processes, "wipe", member_number(node))
         self._note_killed(processes)
-        return True
 
     async def damage(self, node: Node, what: str) -> str:
         """Kills the member and flips a bit in its log or its newest snapshot. Returns the file's name and offset."""
@@ -197,7 +194,7 @@ class ProcessFaults:
         self._note_killed(processes)
         return where
 
-    async def kill_node(self, node: Node) -> bool:
+    async def kill_node(self, node: Node) -> None:
         """SIGKILL the raylet beside this member."""
         processes = await self._processes(node, None)
         if _node_id_of(processes) == self._spared_node_id:
@@ -212,7 +209,6 @@ class ProcessFaults:
             fault.took_effect, fault.ended_ns = await _is_lost(_node_id_of(processes)), now_ns()
             if not fault.took_effect:
                 raise
-        return True
 
     def _note_killed(self, processes: Mapping[Node, _Process]) -> None:
         """Reports these processes as killed and ends their "run" and "disk" faults."""
@@ -222,7 +218,7 @@ class ProcessFaults:
 
     # -- faults with a duration ----------------------------------------------------------------------------------------
 
-    async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> bool:
+    async def last(self, node: Node, kind: str, for_s: float, only: str | None, *arguments: Any) -> None:
         """Begins a lasting fault, one of `SUBJECTS`, in place of the processes' earlier fault with this subject.
 
         The fault is noted as active before the agent is called. So if that call fails halfway, for example with only
@@ -231,7 +227,7 @@ class ProcessFaults:
         subject = SUBJECTS[kind]
         names = self._lasting.admit(kind, process_names(node, only if subject == "run" else "peer"), for_s, now_ns())
         if not names:
-            return True
+            return
         processes = await self._find(names)
         if subject == "store":
             arguments = (await asyncio.to_thread(_store_bytes, _node_id_of(processes)),)
@@ -245,7 +241,6 @@ class ProcessFaults:
         if subject == "run" and not paused:  # a busy machine may stop the process a second late; the fault begins then
             fault.began_ns = now_ns() - int(answer)  # the agent has returned the nanoseconds since the first stop
             self._lasting.begin(fault, processes, for_s)  # again, so that the expiry counts from there
-        return True
 
     async def _inject_lasting(self, fault: Fault, processes: Mapping[Node, _Process], *arguments: Any) -> Any:
         try:
