@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from typing import Final, NoReturn
 
 from raft_actors.errors import AlreadyExists, BackupError
-from raft_actors.storage.files import FILE_MODE, Files
+from raft_actors.storage.files import FILE_MODE, Files, closed_after
 from raft_actors.storage.log_state import ImpossibleRecord
 from raft_actors.storage.records import MAGIC, SNAPSHOT_HEADER, read_frame, reject_other_format
 from raft_actors.storage.snapshots import RecordsWriter, SnapshotHeader, SnapshotRecords, decode_header
@@ -67,10 +67,8 @@ class BackupWriter(RecordsWriter):
     def _name_durably(self) -> None:
         self._move_into_place()
         folder = os.open(os.path.dirname(self._path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with closed_after(self._files, folder):
             self._files.sync(folder)
-        finally:
-            os.close(folder)
 
     def _remove(self) -> None:
         os.unlink(self._temporary_path)
