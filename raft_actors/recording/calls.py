@@ -41,21 +41,13 @@ class CallRecords:
         self._src = src
 
     def watch(
-        self,
-        dst: int,
-        method: str,
-        size_bytes: int,
-        ended: Callable[[Future[Any]], None],
-        *,
-        term: int | None = None,
-        entries: int | None = None,
-        operations: int | None = None,
+        self, dst: int, method: str, size_bytes: int, ended: Callable[[Future[Any]], None], **columns: int | None
     ) -> tuple[Callable[[Future[Any]], None], Dropped]:
         """Starts timing a call. Returns the callbacks `ended` and `dropped` for `Wire.send`, which record the call's
-        row if recording is on. The first also calls the given `ended`."""
+        row if recording is on. The first also calls the given `ended`. `columns`: `term`, `entries` or `operations`."""
         if not self.recorder.enabled:
             return ended, ignore_drop
-        record = self.begin(dst, method, size_bytes, term=term, entries=entries, operations=operations)
+        record = self.begin(dst, method, size_bytes, **columns)
 
         def on_done(future: Future[Any]) -> None:
             record(_outcome(future))
@@ -63,16 +55,7 @@ class CallRecords:
 
         return on_done, partial(record, "dropped")
 
-    def begin(
-        self,
-        dst: int,
-        method: str,
-        size_bytes: int,
-        *,
-        term: int | None = None,
-        entries: int | None = None,
-        operations: int | None = None,
-    ) -> CallEnded:
+    def begin(self, dst: int, method: str, size_bytes: int, **columns: int | None) -> CallEnded:
         """Like `watch`, for a call without a future. Returns a function that records the first outcome it gets."""
         recorder = self.recorder
         t_sent = recorder.now_ns()
@@ -92,9 +75,7 @@ class CallRecords:
                 "latency_ms": latency_ms,
                 "outcome": "late" if outcome == "ok" and latency_ms > self._deadline_ms else outcome,
                 "bytes": size_bytes,
-                "entries": entries,
-                "operations": operations,
-                "term": term,
+                **columns,
             }
             recorder.record("rpcs", row)
 
