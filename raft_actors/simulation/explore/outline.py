@@ -10,10 +10,11 @@ from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.schema import Row
 from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outside import OutsideChanges
 from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
 from raft_actors.simulation.explore.trial import Trial, TrialResult
+from raft_actors.simulation.places import Place
 from raft_actors.simulation.simulation import Simulation
-from raft_actors.simulation.tasks.variables import Variables
 
 
 @dataclass(slots=True)
@@ -32,6 +33,8 @@ class Outline:
     writes: list[Write] = field(default_factory=list)
     crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
     """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
+    missed_crash_points: dict[str, Place] = field(default_factory=dict)
+    """By task: a line between two changes of the outside world, at which it does not wait."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -54,7 +57,9 @@ class _Watcher:
         sim._recorder.on_operation_end = self._note_operation
         sim._time.on_process_start = self._note_start
         sim._ray.on_reply = self._note_reply
-        sim._time.on_turn_end = self._note_turn
+        self._outside = OutsideChanges(sim._ray.outside)
+        sim._time.on_turn_begin, sim._time.on_turn_end = self._outside.begin_turn, self._note_turn
+        sim._time.trace_tasks = self._outside.trace
         self._callers: set[str] = set()
         self._effects: object = (0, None)
 
@@ -73,8 +78,9 @@ class _Watcher:
             self._outline.crash_points[self._elapsed_us - ago_us, label] = line
 
     def _note_turn(self, task: str) -> None:
-        outside = Variables({}).read(self._sim._ray.outside) if self._sim._ray.outside and not self._is_done else None
-        if (effects := (self._sim._ray.call_count, outside)) != self._effects:
+        if not self._is_done and len(self._outside.places) > 1:
+            self._outline.missed_crash_points.setdefault(task, self._outside.places[0])
+        if (effects := (self._sim._ray.call_count, self._outside.read())) != self._effects:
             self._effects = effects
             self._sim._time.after(1, self._note_crash_point, task)
 
@@ -143,32 +149,44 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             "the scenario injects faults itself, which explore could neither vary nor shrink: remove those calls, "
             "except sim.faults.heal(), or run the scenario with raft_actors.simulate"
         )
-    if result.error is None and outline.length_s == 0:
+    if result.error is None:
+        _require_targets(outline, result.sim)
+    return result._replace(trial=calm), outline
+
+
+def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
+    if outline.length_s == 0:
         raise ConfigError(
             "no virtual time passes before the scenario ends or calls heal(), so no fault could hit it: call the store "
             "or sim.gather first, and sim.faults.heal() only before the final checks"
         )
-    if result.error is None and not outline.has_calls:
+    if not outline.has_calls:
         raise ConfigError(
             "no simulated client makes a call before the scenario ends or calls heal(), so no fault could hit one: get "
             "the clients from sim.connect, or run the code that calls kv.connect with sim.task"
         )
-    if result.error is None and outline.tasks and not outline.has_begun_task:
+    if outline.tasks and not outline.has_begun_task:
         raise ConfigError(
             "no task has begun before the scenario ends or calls heal(), so no fault could hit one: wait for the tasks "
             "with sim.gather or sim.sleep first, and start a task that only checks the result after heal()"
         )
-    if result.error is None and "submit" in outline.task_methods and not outline.has_task_calls:
+    if "submit" in outline.task_methods and not outline.has_task_calls:
         raise ConfigError(
             "tasks write to the store, but no task calls it before heal(), so no fault could hit their calls: start "
             "the tasks and wait for them with sim.gather or sim.sleep first, and call sim.faults.heal() only before "
             "the final checks; if a final check has to write, make it with sim.connect"
         )
-    has_ray_processes = any(task.is_remote for task in result.sim._tasks.values())
-    if result.error is None and has_ray_processes and not outline.task_methods:
+    has_ray_processes = any(task.is_remote for task in sim._tasks.values())
+    if has_ray_processes and not outline.task_methods:
         raise ConfigError(
             "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "
             "sim.gather, and call sim.faults.heal() only before the final checks"
         )
-    return result._replace(trial=calm), outline
+    for task, place in outline.missed_crash_points.items():
+        if task not in outline.drivers:
+            raise ConfigError(
+                f"the task {task!r} changes the outside world twice without waiting, near {place}, so no kill could "
+                "come between the changes: call time.sleep(0) after the first. If they are one atomic step, make both "
+                "in a method of the object that you pass to sim.outside"
+            )

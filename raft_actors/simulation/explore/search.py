@@ -86,7 +86,8 @@ def explore(
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
-            a call before `heal`. Or a task changes a variable of your module that `sim.outside` has not wrapped.
+            a call before `heal`. Or a task changes its argument or a variable of your module that `sim.outside` has not
+            wrapped, or changes the outside world twice without waiting.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)

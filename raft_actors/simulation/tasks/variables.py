@@ -1,7 +1,8 @@
 """Keeps the variables of a user's modules and classes from surviving a crash, although all processes share them.
 
 Each process has its own `functools.cache`s, and an actor also its own class attributes. Any other change of a variable
-that the tasks' code names ends a search. With a fresh copy, a check of a global list of emails would pass in silence.
+that the tasks' code names, or of a task's argument, ends a search. With a fresh copy, a check of a global list of
+emails would pass in silence.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from importlib.util import find_spec
-from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from ray.actor import ActorClass
@@ -38,31 +39,40 @@ class Variables(pickle.Pickler):
     def __init__(self, outside: Mapping[int, object]) -> None:
         self._outside, self._hash, self._hashes = outside, sha256(), dict[tuple[str, int], bytes]()
         super().__init__(SimpleNamespace(write=lambda data: self._hash.update(data)), protocol=4)  # noqa: PLW0108
-        self.roots: list[object] = []
+        self._roots: list[object] = []
         """The functions and the arguments of `Simulation.task`."""
+        self._arguments: list[tuple[str, int, object]] = []
         self.caches: dict[tuple[Any, str], Any] = {}
         """By module or class, and name."""
         self.is_check_due = False
         """Set for a new task, and by a kill: the next process might undo a change that the killed one has left."""
 
+    def watch(self, label: str, function: object, arguments: tuple[object, ...]) -> None:
+        """The object of a method counts as an argument. A function's closure belongs to the scenario."""
+        passed = function, getattr(function, "__self__", None), *arguments
+        values = [each for each in passed if not isinstance(each, FunctionType | MethodType | functools.partial)]
+        self._arguments.append((f"an argument of the task {label!r}", 0, values))
+        self._roots += passed
+        self.is_check_due = True
+
     def before_turn(self, own: dict[tuple[Any, str], Any]) -> None:
         """`own` has the variables of which the process has its own value. It gets the caches that it lacks."""
         if self.is_check_due or (this_thread.note_misuse and not self._hashes):
-            self._hashes, self.is_check_due = self.check() or self.read(self.roots), False
+            self._hashes, self.is_check_due = self.check() or self.read(self._roots), False
         fresh = functools.cache(lambda cache: functools.lru_cache(**cache.cache_parameters())(cache.__wrapped__))
         own.update({key: fresh(cache) for key, cache in self.caches.items() if key not in own})
 
     def check(self) -> dict[tuple[str, int], bytes]:
         """Tells a search of any change since the last check. The scenario may then change what it likes."""
         before, self._hashes = self._hashes, {}
-        for key, found in (hashes := self.read(self.roots) if before and this_thread.note_misuse else {}).items():
+        for key, found in (hashes := self.read(self._roots) if before and this_thread.note_misuse else {}).items():
             if key[0] and before.get(key, found) != found and this_thread.note_misuse:
                 this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
         return hashes
 
     def read(self, roots: object) -> dict[tuple[str, int], bytes]:
         """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""
-        self._queue: list[tuple[str, int, object]] = [("", 1, roots)]
+        self._queue: list[tuple[str, int, object]] = [("", 1, roots), *self._arguments]
         self._seen, hashes = set[object](), {}
         for name, space, value in self._queue:
             if not name or (name, space) not in hashes:

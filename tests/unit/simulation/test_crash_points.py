@@ -161,6 +161,56 @@ class TestCrashPoints:
 
         assert fails_at_a_crash_point(scenario)
 
+    @pytest.mark.parametrize("kind", ["plain", "coroutine", "remote", "loop"])
+    def test_two_changes_without_a_wait_are_rejected_and_the_advice_finds_the_bug(self, kind: str) -> None:
+        def send(sent: list[str], marks: dict[str, int], waits: bool) -> None:
+            if not marks:
+                sent.append("hello")
+                _ = waits and time.sleep(0)
+                marks["hello"] = 1
+
+        def send_each(sent: list[str], marks: dict[str, int], waits: bool) -> None:
+            for word in [] if sent else ["hel", "lo"]:
+                sent.append(word)
+                _ = waits and time.sleep(0)
+
+        async def send_async(*arguments: Any) -> None:
+            send(*arguments)
+
+        def scenario(sim: Sim, waits: bool) -> None:
+            def main(*arguments: Any) -> None:
+                ray.get(ray.remote(send).remote(*arguments))
+
+            work = {"plain": send, "coroutine": send_async, "remote": main, "loop": send_each}[kind]
+            sim.connect(timeout_s=None).get("a")
+            sim.gather(sim.task(work, sent := sim.outside(list[str]()), sim.outside(dict[str, int]()), waits))
+            assert "".join(sent) == "hello"
+
+        with pytest.raises(ConfigError, match=r"twice without waiting, near .*test_crash_points.py:\d+, in send"):
+            explore(lambda sim: scenario(sim, waits=False), members=1)
+        assert fails_at_a_crash_point(lambda sim: scenario(sim, waits=True))
+
+    def test_a_method_of_the_outside_object_is_one_change_and_a_driver_needs_no_wait(self) -> None:
+        class Mail:
+            def __init__(self) -> None:
+                self.sent, self.ids = list[str](), set[int]()
+
+            def send_once(self, number: int) -> None:
+                if number not in self.ids:
+                    self.sent.append("hello")
+                    self.ids.add(number)
+
+        def main(mail: Mail) -> None:
+            ray.get(ray.remote(lambda: mail.send_once(1)).remote())
+            mail.send_once(2)
+            mail.send_once(3)
+
+        def scenario(sim: Sim) -> None:
+            sim.gather(sim.task(main, mail := sim.outside(Mail())))
+            assert len(mail.sent) == 3
+
+        assert explore(scenario, members=1, runs=6)["crash_points_tried"] >= 1
+
     def test_one_lies_between_a_tasks_last_change_and_its_result(self) -> None:
         def scenario(sim: Sim) -> None:
             sent = sim.outside(list[object]())

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from raft_actors import ConfigError, Counterexample, explore, simulate
+from raft_actors import ConfigError, Counterexample, explore, kv, simulate
 from tests.support.simulation.no_real_ray import allow_ray_init
 from tests.support.simulation.planted_bugs import Sim
 
@@ -115,6 +115,26 @@ def test_a_plain_task_is_watched_too_even_if_the_scenario_cleans_up(load: Load) 
     helper, _ = load("seen = []", "seen.append(kv.connect(timeout_s=None).put('a', 1))")
     with pytest.raises(ConfigError, match=r"shop_helper\.seen"):
         explore(lambda sim: (sim.gather(sim.task(helper.work)), helper.seen.clear()), members=1, runs=1)
+
+
+class Worker:
+    def __init__(self) -> None:
+        self.seen = set[int]()
+
+    def __call__(self) -> None:
+        kv.connect(timeout_s=None).put("a", 1)
+        self.seen.add(7)
+
+
+@pytest.mark.parametrize("passed_as", ["argument", "method", "function"])
+def test_a_task_changes_what_it_was_given_only_if_that_is_outside(passed_as: str) -> None:
+    def scenario(sim: Sim, worker: Worker) -> None:
+        calls = {"argument": [Worker.__call__, worker], "method": [worker.__call__], "function": [worker]}
+        sim.gather(sim.task(*calls[passed_as]))
+
+    with pytest.raises(ConfigError, match=r"an argument of the task 'task-1',.*sim\.outside"):
+        explore(lambda sim: scenario(sim, Worker()), members=1, runs=1)
+    assert explore(lambda sim: scenario(sim, sim.outside(Worker())), members=1, runs=2)["crash_points_tried"] == 1
 
 
 @pytest.mark.parametrize("wrapped", ["object", "module"])
