@@ -14,7 +14,7 @@ from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.model.rules import ROLES
 from raft_actors.faults.random_lists import Entry
 from raft_actors.kv.errors import LeaseEnded, NotHeld
-from raft_actors.simulation.explore.trial import Trial, TrialResult, first_of
+from raft_actors.simulation.explore.trial import Trial, TrialResult, origin
 from raft_actors.simulation.tasks.retries import USED_UP
 
 FAULTS_SHOWN_MAX: Final = 4
@@ -81,8 +81,7 @@ def message_of_flaw(flaw: AssertionError, code: str) -> str:
 def _what_failed(result: TrialResult) -> str:
     """A stopped member comes first, because it may be the reason for the scenario's error."""
     assert result.error is not None, "only a failure is reported"
-    assert result.symptom is not None, "a failure has a symptom"
-    error, place, lines = first_of(result.error), result.symptom.place, []
+    (error, place), lines = origin(result.error), []
     if (stopped := result.member_failure) is not None:
         lines += _error_lines(stopped)
         if stopped.__cause__ is not None:
@@ -106,7 +105,7 @@ def _error_lines(error: BaseException) -> list[str]:
 
 
 def _advice(result: TrialResult) -> list[str]:
-    error = None if result.error is None or result.member_failure is not None else first_of(result.error)
+    error = None if result.error is None or result.member_failure is not None else origin(result.error)[0]
     if isinstance(error, OperationError) and result.trial.faults:
         return [LEASES_MAY_END if isinstance(error, LeaseEnded | NotHeld) else CALLS_MAY_FAIL]
     if isinstance(error, TimeLimitReached):  # its notes say where the tasks and the coroutines wait

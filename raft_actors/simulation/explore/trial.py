@@ -29,14 +29,6 @@ ALSO_FAILURES: Final = ("Failed", "CancelledError")
 """The errors of pytest and asyncio that fail a test, although they are no `Exception`."""
 
 
-class Symptom(NamedTuple):
-    """What two runs must share to count as the same failure. Messages may differ, as they hold values and times."""
-
-    kind: type[BaseException]
-    place: Place | None
-    has_failed_member: bool
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
     """Everything that decides a run."""
@@ -110,11 +102,15 @@ class TrialResult(NamedTuple):
     """Whether the run has used the module `random`."""
 
     @property
-    def symptom(self) -> Symptom | None:
+    def symptom(self) -> tuple[type[BaseException], Place | None] | None:
+        """What two runs must share to count as the same failure. Messages may differ, as they hold values and times.
+
+        A stopped member is the failure, whether the scenario then passes its checks, fails them or hangs.
+        """
         if self.error is None:
             return None
-        error, place = _origin(self.error)
-        return Symptom(type(error), place, self.member_failure is not None)
+        error, place = origin(self.member_failure or self.error)
+        return type(error), place
 
 
 def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
@@ -125,16 +121,12 @@ def _reject_unstarted(returned: object, sim: Simulation[Any]) -> None:
         sim._time.note_misuse(ConfigError(f"it returns {returned!r:.80}, whose body has not run: {advice}"))
 
 
-def first_of(error: BaseException) -> BaseException:
-    """Returns the error itself, or the first error in a task group's, or that of the remote call behind Ray's."""
-    return _origin(error)[0]
-
-
-def _origin(error: BaseException) -> tuple[BaseException, Place | None]:
+def origin(error: BaseException) -> tuple[BaseException, Place | None]:
+    """Returns the error itself, or the first in a task group's, or the remote call's behind Ray's, with its line."""
     if (remote := origin_of(error)) is not None:
         cause, place = remote
-        return first_of(cause), place or _deepest_place(error)
-    return _origin(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else (error, _deepest_place(error))
+        return origin(cause)[0], place or _deepest_place(error)
+    return origin(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else (error, _deepest_place(error))
 
 
 def _deepest_place(error: BaseException) -> Place | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import itertools
 import json
@@ -15,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -148,6 +150,20 @@ class TestFailures:
         assert "the class's own error" in own_error
         assert "Calls may fail" not in "".join(rest)
 
+    def test_a_stopped_member_is_one_failure_however_the_scenario_ends(self) -> None:
+        def scenario(sim: Sim, ending: Exception | None) -> None:
+            sim.connect().submit(b"1")
+            with contextlib.suppress(OperationError):
+                sim.connect().submit(b"poison")
+            if ending is not None:
+                raise ending
+
+        calm = Trial(scenario=id, seed=0, options={"state_machine": Fragile, "members": 1})
+        endings = None, AssertionError(), TimeoutError()
+        [symptom] = {replace(calm, scenario=partial(scenario, ending=each)).run().symptom for each in endings}
+        assert symptom is not None
+        assert symptom[0] is PeerFailed
+
     def test_a_scenario_that_does_not_repeat_itself_is_not_shrunk(self) -> None:
         numbers = itertools.count()
 
@@ -245,7 +261,7 @@ class TestAiming:
                 store.put("sent", True)
 
         def scenario(sim: Sim) -> None:
-            sim.gather(sim.task(worker, sent := [], label="ann"))
+            sim.gather(sim.task(worker, sent := sim.outside(list[str]()), label="ann"))
             assert len(sent) == 1
 
         failure = failure_of(scenario, members=1, runs=2)
