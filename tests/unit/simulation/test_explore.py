@@ -264,7 +264,7 @@ class TestAiming:
             sim.gather(sim.task(worker, sent := sim.outside(list[str]()), label="ann"))
             assert len(sent) == 1
 
-        failure = failure_of(scenario, members=1, runs=2)
+        failure = failure_of(scenario, members=1, runs=4)
         assert "task 'ann' is killed, and restarts\nThis can happen on Ray too, but" in str(failure)
         with pytest.raises(AssertionError, match="2 == 1"):
             exec(failure.code, {"scenario": scenario})
