@@ -17,7 +17,6 @@ step 2, and adds the ids of the entity's recent calls to it.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final
@@ -28,10 +27,9 @@ from raft_actors.kv.durable_actors.commit.outside import INTERFERENCE, OutsideWr
 from raft_actors.kv.durable_actors.commit.staging import in_batches
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.durable_actors.messages.stored import StoredMessage
+from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.store import connect_again
 from raft_actors.kv.errors import Conflict
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 DELETION_ATTEMPTS: Final = 10
 

@@ -22,7 +22,6 @@ raised through `own_copy`, so that those calls share no traceback.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 import weakref
 from functools import partial
@@ -37,7 +36,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.errors import ActorReplaced, DurableActorError, StateRejected
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
-from raft_actors.kv.durable_actors.process.advice import log_error
+from raft_actors.kv.durable_actors.process.advice import LOG, log_error
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.call_errors import own_copy
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
@@ -47,8 +46,6 @@ from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
 from raft_actors.kv.durable_actors.store import scope_of
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 REBUILD_S: Final = 1.0
 """Seconds between the timer's attempts to build an object, if no call does so."""

@@ -11,7 +11,6 @@ of the notes waits, does not freeze the metrics.
 from __future__ import annotations
 
 import contextlib
-import logging
 import random
 import threading
 import time
@@ -28,8 +27,6 @@ from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import is_replaced
 from raft_actors.network.actors import head_timeout
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 PERIOD_S: Final = 5.0
 """Seconds between two exports of the metrics, and between two checks of the notes. Ray drops a gauge 20 s after its
@@ -126,4 +123,4 @@ def _logging_errors(what: str) -> Iterator[None]:
     try:
         yield
     except Exception:
-        LOG.debug("a durable actor could not %s", what, exc_info=True)
+        advice.LOG.debug("a durable actor could not %s", what, exc_info=True)

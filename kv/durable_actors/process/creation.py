@@ -10,7 +10,6 @@ wrapping/wrappers.py calls both while the decorators `@kv.durable` and `@ray.rem
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -21,9 +20,8 @@ from raft_actors.kv.durable_actors.process import (
     package_files,
     ray_process,
 )
+from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.network import ray_internals
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEFAULT_RETRIES: Final = 2_000_000_057
 """A marker: an arbitrary value of `max_task_retries` which means that the user has not set that option. The marker is a

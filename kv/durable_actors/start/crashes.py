@@ -33,19 +33,16 @@ The history also carries three unrelated facts to the next process:
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 from typing import Final, NamedTuple
 
 from raft_actors.cluster.start_reports import TIMES_MAX
 from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
-from raft_actors.kv.durable_actors.process.advice import log_error
+from raft_actors.kv.durable_actors.process.advice import LOG, log_error
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEATHS_MAX: Final = 3
 ASYNC_DEATHS_MAX: Final = 10

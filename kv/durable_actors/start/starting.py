@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
 import threading
 import time
 import traceback
@@ -41,7 +40,7 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
-from raft_actors.kv.durable_actors.process.advice import warn_of_event
+from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event
 from raft_actors.kv.durable_actors.process.placement_groups import InitGroups
 from raft_actors.kv.durable_actors.scheduling.pool import outside_pools
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
@@ -67,7 +66,6 @@ from raft_actors.kv.errors import StoreFull, TypeMismatch
 
 T = TypeVar("T")
 
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 _ROLL_BACK: Final = (
     "this actor had already replaced the earlier one, but the saved state and its version are unchanged: create the "

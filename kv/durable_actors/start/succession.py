@@ -20,7 +20,6 @@ starting.py and loading.py call the methods in this order: `choose_key`, `admit`
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -37,14 +36,12 @@ from raft_actors.kv.durable_actors.layout import (
     ActorKeys,
     ActorManifest,
 )
-from raft_actors.kv.durable_actors.process.advice import warn_of_event, warn_once
+from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.store import is_replaced
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 CHOICES: Final = (
     "pass across_jobs=True to @kv.durable to continue from the state of an earlier job, or across_jobs=False to give "

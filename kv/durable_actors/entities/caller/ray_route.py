@@ -13,7 +13,6 @@ and waits until each has imported the right class. Only then does the base class
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import time
 from collections.abc import Callable, Collection
@@ -40,6 +39,7 @@ from raft_actors.kv.durable_actors.entities.placement import (
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process import actor_internals, package_files
+from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
 from raft_actors.kv.durable_actors.process.ray_process import find_actor
 from raft_actors.kv.durable_actors.store import scope_of
@@ -47,8 +47,6 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 NAMESPACE: Final = "raft-actors-entities"
 """One namespace for all hosts, so that a handle works in every job."""

@@ -33,7 +33,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import logging
 import math
 import threading
 import time
@@ -66,13 +65,11 @@ from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.messages.stored import target_of_message
-from raft_actors.kv.durable_actors.process.advice import log_error, warn_once
+from raft_actors.kv.durable_actors.process.advice import LOG, log_error, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
 from raft_actors.recording.schema import HOST_START, HOST_STOP
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 TRIM_AFTER_CALLS: Final = 256
 """After so many calls, a host returns its freed memory to the system at the next pause in the calls."""

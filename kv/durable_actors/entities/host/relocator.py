@@ -16,7 +16,6 @@ hosts, so that two draining nodes do not start two sets of them.
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -29,10 +28,8 @@ from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.placement import node_of, preferred_nodes, waits_for_process
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.process.advice import warn_of_event
+from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event
 from raft_actors.network.actors import head_timeout
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 POLL_S: Final = 1.0
 """Seconds between two questions to Ray's head about draining nodes."""

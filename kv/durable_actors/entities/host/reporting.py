@@ -14,7 +14,6 @@ A *recorded run* is the set of tables that a store with `record_dir` writes for 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import threading
 import time
@@ -37,10 +36,9 @@ from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_s
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
 from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
+from raft_actors.kv.durable_actors.process.advice import LOG
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of, unreserved
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 CHECK_EVERY_S: Final = 1.0
 OVERLOADED_ABOVE: Final = 1000
