@@ -65,7 +65,6 @@ if TYPE_CHECKING:
 __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     # The client's settings, which it does not show.
     "timeout_of",  # an actor's waits are as long as its client's
-    "deadline_of",  # a call of several steps has one deadline
     "DEFAULT_TIMEOUT_S",  # a route reads its plan before it has a caller's timeout
     "allows_pickle",  # a state is unpickled only if the client may unpickle
     "key_bytes_max",  # an id or a name must fit into a key
@@ -169,11 +168,6 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
 def timeout_of(store: Client) -> float:
     """Returns the client's default timeout in seconds."""
     return store._calls.timeout_s
-
-
-def deadline_of(store: Client, timeout_s: float | None) -> float:
-    """Returns when a caller's `timeout_s` ends, by the monotonic clock. Raises `ConfigError`."""
-    return store._calls.until_s(timeout_s)
 
 
 def thread_waiter_of(store: Client) -> Waiter:

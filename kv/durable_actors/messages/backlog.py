@@ -21,6 +21,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from raft_actors.common.clock import TimeLimit
+from raft_actors.common.retry import Backoff
 from raft_actors.errors import ServiceUnavailable, Timeout
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE
@@ -32,16 +33,14 @@ FIRST_PAUSE_S: Final = 0.01
 PAUSE_S_MAX: Final = 0.5
 
 
-def wait_until_none_is_due(store: Client, prefix: str, until_s: float) -> bool:
-    """Returns True once a moment was seen at which no message under `prefix` was due. Returns False at `until_s`, a
-    time of the monotonic clock."""
-    limit, pause_s = TimeLimit(until_s - time.monotonic()), FIRST_PAUSE_S
+def wait_until_none_is_due(store: Client, prefix: str, limit: TimeLimit) -> bool:
+    """Returns True once a moment was seen at which no message under `prefix` was due, or False at the deadline."""
+    backoff = Backoff(FIRST_PAUSE_S, PAUSE_S_MAX)
     while not limit.has_passed:
         with contextlib.suppress(ServiceUnavailable):
             if _proves_none_due(store, prefix, limit):
                 return True
-        time.sleep(min(pause_s, limit.next_timeout_s))
-        pause_s = min(2 * pause_s, PAUSE_S_MAX)
+        time.sleep(min(backoff.next_pause(), limit.next_timeout_s))
     return False
 
 

@@ -17,13 +17,14 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
+from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import IncompatibleVersion, RaftActorsError, Timeout
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.collection_keys import PROTOCOL, state_prefix
@@ -43,7 +44,7 @@ from raft_actors.kv.durable_actors.messages.backlog import wait_until_none_is_du
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import is_on_event_loop, submit_once
-from raft_actors.kv.durable_actors.store import deadline_of, loop_waiter_of, run, scope_of_name, thread_waiter_of
+from raft_actors.kv.durable_actors.store import loop_waiter_of, run, scope_of_name, thread_waiter_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle
 from raft_actors.kv.durable_actors.stored_names import note_old_handle
 from raft_actors.kv.errors import InvalidArgument, UseAio
@@ -375,11 +376,10 @@ class Entities(CollectionHandle):
             InvalidArgument: `unchanged_s` is not a finite number of at least 0.
             Timeout: Some entities were not checked within `timeout_s`. The deletions so far remain in effect.
         """
-        store = self._route.store
-        until_s = deadline_of(store, timeout_s)
+        limit = TimeLimit(limit_s(timeout_s))
         count = 0
         for entity_id in self:
-            if time.monotonic() >= until_s:
+            if limit.has_passed:
                 raise Timeout(f"prune has timed out after deleting {count} entities: pass a larger timeout_s")
             if self.delete(entity_id, unchanged_s=unchanged_s):
                 count += 1
@@ -403,8 +403,8 @@ class Entities(CollectionHandle):
         """
         store = self._route.store
         prefix = messages_prefix(state_prefix(self.name))
-        until_s = deadline_of(store, timeout_s)
-        if not blocking(lambda: wait_until_none_is_due(store, prefix, until_s)):
+        limit = TimeLimit(limit_s(timeout_s))
+        if not blocking(lambda: wait_until_none_is_due(store, prefix, limit)):
             raise Timeout(
                 f"messages to the entities {self.name!r} may still be due after {timeout_s:g} s, and none is lost: "
                 f"check with {shell_command(store.group, 'doctor')} that the store and the hosts run and that no "
