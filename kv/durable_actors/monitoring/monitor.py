@@ -10,11 +10,10 @@ of the notes waits, does not freeze the metrics.
 
 from __future__ import annotations
 
-import contextlib
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
 from raft_actors.cluster.start_reports import StartReport, write_report
@@ -64,7 +63,7 @@ class ActorMonitor:
 
         `restarts_s`: the times of the actor's restarts. `was_planned`: the previous process has exited on purpose."""
         if self._is_on:
-            with _logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
+            with advice.logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
                 key = self._key if isinstance(self._key, str) else self._process.default_key()
                 reason = None if failure is None else advice.without_secrets(failure)[:TEXT_CHARACTERS_MAX]
                 self._report = StartReport(
@@ -78,7 +77,7 @@ class ActorMonitor:
             # A random pause separates actors that restart together. The user may have seeded the global generator.
             time.sleep(random.SystemRandom().uniform(0, pause_s))
             assert self._report is not None
-            with _logging_errors("report its start"):
+            with advice.logging_errors("report its start"):
                 write_report(self._settings.store, self._report)
 
     def follow(self, live: LiveObject) -> None:
@@ -99,7 +98,7 @@ class ActorMonitor:
         while self._live is not None:
             advice.HAS_NEWS.wait(PERIOD_S)
             advice.HAS_NEWS.clear()
-            with _logging_errors("store its warnings"):
+            with advice.logging_errors("store its warnings"):
                 if not writer.update(self._live):
                     continue  # nothing was written, so no pause is needed
             time.sleep(NOTES_GAP_S)
@@ -107,20 +106,10 @@ class ActorMonitor:
     def _export_metrics(self, metrics: ActorMetrics) -> None:
         while True:
             time.sleep(PERIOD_S)
-            with _logging_errors("export its metrics"):
+            with advice.logging_errors("export its metrics"):
                 metrics.export(0.0 if self._live is None else self._live.unsaved_age_s)
 
 
 def _in_thread(name: str, job: Callable[[], None]) -> None:
-    with _logging_errors("start a thread"):
+    with advice.logging_errors("start a thread"):
         threading.Thread(target=job, name=f"kv-durable-{name}", daemon=True).start()
-
-
-@contextlib.contextmanager
-def _logging_errors(what: str) -> Iterator[None]:
-    """Swallows any exception of the block, and logs it only at the debug level. The user already learns of the usual
-    causes in other ways: the store is full or down, or Ray's head node does not answer."""
-    try:
-        yield
-    except Exception:
-        advice.LOG.debug("a durable actor could not %s", what, exc_info=True)

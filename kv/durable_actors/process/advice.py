@@ -9,10 +9,12 @@ A problem that `raft-kv doctor` can detect by itself, such as an outage, does no
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
 import zlib
+from collections.abc import Iterator
 from typing import Final
 
 from raft_actors.errors import RaftActorsError
@@ -95,6 +97,16 @@ def renew_event(message: str, *details: object) -> None:
     """Updates the event's time and text in `FOR_DOCTOR`, without logging. For a logged problem that still lasts."""
     kept = tuple(without_secrets(detail) if isinstance(detail, BaseException) else detail for detail in details)
     _keep(message, message % kept, is_event=True)
+
+
+@contextlib.contextmanager
+def logging_errors(what: str, who: str = "a durable actor") -> Iterator[None]:
+    """Swallows any exception of the block, and logs it only at the debug level. The user already learns of the usual
+    causes in other ways: the store is full or down, or Ray's head node does not answer."""
+    try:
+        yield
+    except Exception:
+        LOG.debug("%s could not %s", who, what, exc_info=True)
 
 
 def without_secrets(failure: BaseException) -> str:

@@ -65,7 +65,7 @@ from raft_actors.kv.durable_actors.layout import messages_prefix
 from raft_actors.kv.durable_actors.messages.dispatcher import Dispatcher, is_waiting
 from raft_actors.kv.durable_actors.messages.schedule import DeliveryOutcome, DueMessage
 from raft_actors.kv.durable_actors.messages.stored import target_of_message
-from raft_actors.kv.durable_actors.process.advice import LOG, log_error, warn_once
+from raft_actors.kv.durable_actors.process.advice import LOG, log_error, logging_errors, warn_once
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch, Suspending
@@ -619,10 +619,8 @@ class Host(ABC):
     async def _keep_reading_plan(self) -> None:
         """Reads the plan every second, and ends this host once `_follow_plan` finds that it is no longer needed."""
         while True:
-            try:
+            with logging_errors("follow its plan", "a host of entities"):  # as when no thread can be started
                 await self._plans.read()
-            except Exception:  # such as a process that can start no thread
-                LOG.debug("a host of entities could not follow its plan", exc_info=True)
             if self._should_end:
                 break
             await asyncio.sleep(TICK_S)

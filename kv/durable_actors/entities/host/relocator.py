@@ -28,7 +28,7 @@ from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.placement import node_of, preferred_nodes, waits_for_process
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event
+from raft_actors.kv.durable_actors.process.advice import LOG, logging_errors, warn_of_event
 from raft_actors.network.actors import head_timeout
 
 POLL_S: Final = 1.0
@@ -73,19 +73,16 @@ class Relocator:
         known_draining: set[str] = set()
         due_s = -math.inf
         while not self._closed.wait(POLL_S):
-            try:
-                with self._lock, head_timeout():
-                    # A relocation gives way while another process is starting hosts for a deployment.
-                    if not self._is_serving() or self._closed.is_set() or self._route.is_giving_way():
-                        continue
-                    draining = draining_nodes()
-                    newly_draining = draining.keys() - known_draining
-                    if newly_draining or time.monotonic() >= due_s:
-                        self.survey(draining)
-                        known_draining = set(draining)
-                        due_s = time.monotonic() + SURVEY_S
-            except Exception:  # the usual cause, an outage, reaches the user in other ways
-                LOG.debug("a host of entities could not check the nodes of the hosts", exc_info=True)
+            with logging_errors("check the nodes of the hosts", "a host of entities"), self._lock, head_timeout():
+                # A relocation gives way while another process is starting hosts for a deployment.
+                if not self._is_serving() or self._closed.is_set() or self._route.is_giving_way():
+                    continue
+                draining = draining_nodes()
+                newly_draining = draining.keys() - known_draining
+                if newly_draining or time.monotonic() >= due_s:
+                    self.survey(draining)
+                    known_draining = set(draining)
+                    due_s = time.monotonic() + SURVEY_S
 
     def survey(self, draining: dict[str, float]) -> None:
         """Relocates the hosts if that is needed, and ends the replaced hosts that cannot restart. `draining`: the

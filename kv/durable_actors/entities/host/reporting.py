@@ -36,7 +36,7 @@ from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_s
 from raft_actors.kv.durable_actors.monitoring.monitor import PERIOD_S
 from raft_actors.kv.durable_actors.monitoring.notes import latest_warnings
 from raft_actors.kv.durable_actors.monitoring.recording import WAIT_S_MAX
-from raft_actors.kv.durable_actors.process.advice import LOG
+from raft_actors.kv.durable_actors.process.advice import logging_errors
 from raft_actors.kv.durable_actors.process.interface import Process
 from raft_actors.kv.durable_actors.store import RemoteRecorder, recorder_of, unreserved
 
@@ -109,14 +109,11 @@ class HostReporter:
 
     def report_if_due(self) -> None:
         """Reports unless the last report is less than `PERIOD_S` old. Blocks."""
-        try:
-            with self._lock:
-                dispatcher = self.dispatcher
-                if dispatcher is not None and time.monotonic() >= self._reported_s + PERIOD_S:
-                    self._reported_s = time.monotonic()
-                    self.report(dispatcher)
-        except Exception:  # the usual cause, an outage, reaches the user in other ways
-            LOG.debug("a host of entities could not report", exc_info=True)
+        with logging_errors("report", "a host of entities"), self._lock:
+            dispatcher = self.dispatcher
+            if dispatcher is not None and time.monotonic() >= self._reported_s + PERIOD_S:
+                self._reported_s = time.monotonic()
+                self.report(dispatcher)
 
     def report(self, dispatcher: Dispatcher) -> None:
         """Exports the host's metrics, and updates its status key. Blocks, and raises the store's errors."""
