@@ -59,10 +59,11 @@ def open_all(latches: Iterable[Latch]) -> None:
                 waiter.release()
     for loop, futures in by_loop.items():
         with contextlib.suppress(RuntimeError):  # the loop is closed, and its waiters are gone with it
-            loop.call_soon_threadsafe(_resume, *futures)
+            loop.call_soon_threadsafe(resume, *futures)
 
 
-def _resume(*futures: asyncio.Future[None]) -> None:
+def resume(*futures: asyncio.Future[None]) -> None:
+    """Wakes the tasks that still wait for these futures. Call this in their event loop."""
     for future in futures:
         if not future.done():
             future.set_result(None)
@@ -151,7 +152,7 @@ class Suspending:
         loop = asyncio.get_running_loop()
         woken = loop.create_future()
         latch.waiters.append(woken)
-        timer = None if timeout_s is None else loop.call_later(timeout_s, _resume, woken)
+        timer = None if timeout_s is None else loop.call_later(timeout_s, resume, woken)
         try:
             if not latch.is_open:
                 await woken

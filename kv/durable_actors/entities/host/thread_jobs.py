@@ -24,7 +24,7 @@ from typing import Any
 from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, resume
 
 
 class Parking(Blocking):
@@ -101,7 +101,7 @@ class ThreadJob:
             if not checkpoint.decided.is_open:  # the commit will resolve `woken`
                 return
         with contextlib.suppress(RuntimeError):  # the host has ended, and its loop is closed
-            woken.get_loop().call_soon_threadsafe(_resolve, woken)
+            woken.get_loop().call_soon_threadsafe(resume, woken)
 
     async def wait(self, woken: asyncio.Future[None]) -> None:
         """Waits for the future of `begin`. A cancellation is only noted, for `raise_if_cancelled`."""
@@ -113,13 +113,8 @@ class ThreadJob:
     def wake(self) -> None:
         """Ends `wait` now, although the thread may run on. The entity's deactivation calls this."""
         if self._woken is not None:
-            _resolve(self._woken)
+            resume(self._woken)
 
     def raise_if_cancelled(self) -> None:
         if self._is_cancelled:
             raise asyncio.CancelledError
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)
