@@ -153,7 +153,7 @@ class Committer:
         (remembered_calls.py)."""
         self._manifest = manifest
         self._bundles = bundles
-        self._records_prefix = current.keys.prefix(manifest.records_subtree)
+        self.records_prefix = current.keys.prefix(manifest.records_subtree)
         self._area = StagingArea(current.keys, manifest.attributes_subtree)
         """Where a commit that is too large for one transaction first puts (*stages*) its values."""
         self._thread = thread
@@ -175,10 +175,6 @@ class Committer:
     @property
     def is_busy(self) -> bool:
         return bool(self._queue)
-
-    @property
-    def records_prefix(self) -> str:
-        return self._records_prefix
 
     @property
     def has_queued_changes(self) -> bool:
@@ -506,7 +502,7 @@ class Committer:
 
     def _writes_by_key(self, attributes: AttributesUpdate, records: RecordsUpdate) -> Changes:
         writes = attributes.writes(self.current.keys, self._manifest)
-        return writes | {self._records_prefix + path: value for path, value in records.changes.items()}
+        return writes | {self.records_prefix + path: value for path, value in records.changes.items()}
 
     def _measure(self, checkpoints: Sequence[StateCheckpoint], records: RecordsUpdate, began_s: float) -> None:
         """Reports a successful commit to the metrics and to the recording of a run, if either is on."""
