@@ -482,10 +482,7 @@ class ChangeTracker:
             memo = self._containers.initial_memo()
             return self._codec.dump(each_value(), number_of, earlier=self._pickles.values(), initial_memo=memo), found
         except Unsaveable as failure:
-            failed = order[failure.position]
-            raise attribute_error(
-                self._class_name, self._codec, attributes, failed, failure, is_from_init=self._index is None
-            ) from None
+            raise self._attribute_error(attributes, order[failure.position], failure) from None
 
     def _require_loadable(self, dump: Dump, attributes: Mapping[str, Any], order: list[str]) -> None:
         """Loads the pickles on trial if they hold a new class, or if loading a changed attribute runs the user's code.
@@ -510,11 +507,12 @@ class ChangeTracker:
         try:
             self._codec.require_loadable(dump, map(attributes.get, order), has_table_entries=False, changed=changed())
         except Unsaveable as failure:
-            failed = order[failure.position]
-            raise attribute_error(
-                self._class_name, self._codec, attributes, failed, failure, is_from_init=self._index is None
-            ) from None
+            raise self._attribute_error(attributes, order[failure.position], failure) from None
         self._tried_hashes = hashes
+
+    def _attribute_error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
+        is_from_init = self._index is None
+        return attribute_error(self._class_name, self._codec, attributes, failed, failure, is_from_init=is_from_init)
 
     def _hash_alone(self, value: Any, dump: Dump) -> object:
         """Returns a hash of an attribute, including what it shares with other attributes. If no hash can show a change,
