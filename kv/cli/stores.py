@@ -342,7 +342,7 @@ def _wait_for_server(common: Common, member_id: int, deadline: Deadline) -> str 
     # Without a leader, the member cannot learn what is committed.
     commit_index = next((each.commit_index or 0 for each in status.members if each.id == status.leader), 0)
     with showing_progress() as on_progress:
-        while (why := readiness.why_not(MemberId(member_id), commit_index, deadline.at_s)) is not None:
+        while (why := readiness.why_not(MemberId(member_id), commit_index, deadline)) is not None:
             if deadline.has_passed or why.startswith(KEEPS_FAILING):
                 return f"member {member_id} cannot serve clients yet ({why})"
             on_progress(f"restarting: {work.poll(deadline) or why}")

@@ -61,6 +61,13 @@ class Deadline(TimeLimit):
         if self.is_default:
             self.at_s = max(self.at_s, self._advanced_s + self.timeout_s)
 
+    def polls(self, pause_s: float) -> Iterator[None]:
+        """Paces a loop: yields at once, and again after each pause, until a round has ended after the deadline."""
+        yield
+        while not self.has_passed:
+            time.sleep(pause_s)
+            yield
+
     @property
     def stalled_s(self) -> float:
         """Seconds since the last progress."""

@@ -10,12 +10,12 @@ change that has returned.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.members.actors import ask_membership, peers_of, peers_were_made_with
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveSettings
@@ -30,7 +30,7 @@ ASK_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.05
 
 
-def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: float) -> None:
+def change_archive_settings(group: str, given: Mapping[str, Any], deadline: Deadline) -> None:
     """Returns once the `given` values are in force. Raises `StartTimeout`, `Superseded`.
 
     The loop compares four versions of the settings:
@@ -41,7 +41,7 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
         requested   what this call has last asked the leader for; None before its first request
     """
     requested: ArchiveSettings | None = None
-    while True:
+    for _ in deadline.polls(POLL_S):
         view, row = _ask_leader(group)
         if view is not None and (fields := row.get("archive_settings")):
             in_force = ArchiveSettings.from_fields(fields)
@@ -57,13 +57,11 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
                 _request(group, view, requested)
         elif view is not None and row.get("archive_error") and _repeats_the_start(group, view, given):
             return
-        if time.monotonic() > deadline_s:
-            raise StartTimeout(
-                f"store {group!r} runs, but its archive has not confirmed {' and '.join(given)} in time "
-                f"({row.get('archive_error') or 'no leader has reported the values'}); a change may still take "
-                f"effect: check {shell_command(group, 'status')}, and repeat the call"
-            )
-        time.sleep(POLL_S)
+    raise StartTimeout(
+        f"store {group!r} runs, but its archive has not confirmed {' and '.join(given)} in time "
+        f"({row.get('archive_error') or 'no leader has reported the values'}); a change may still take "
+        f"effect: check {shell_command(group, 'status')}, and repeat the call"
+    )
 
 
 def _ask_leader(group: str) -> tuple[Membership | None, Mapping[str, Any]]:

@@ -346,15 +346,14 @@ def _restorer_placement(options: GroupOptions) -> dict[str, Any]:
 
 def _require_not_running(group: str, rejection: str) -> None:
     """Raises `AlreadyExists` if an actor of the group answers. Waits for actors that are exiting after a shutdown."""
-    deadline_s = time.monotonic() + ENDING_S
-    while True:
+    for _ in Deadline(ENDING_S).polls(POLL_S):
         keeper, peers = find_actor(keeper_name(group)), peers_of(group)
         if keeper is None and not peers:
             return
         asked = [begin(keeper, "options"), *(begin(peer, "describe") for peer in peers.values())]
-        if any(answers_of(dict(enumerate(asked)), ASK_TIMEOUT_S).values()) or time.monotonic() > deadline_s:
-            raise AlreadyExists(rejection)
-        time.sleep(POLL_S)
+        if any(answers_of(dict(enumerate(asked)), ASK_TIMEOUT_S).values()):
+            break
+    raise AlreadyExists(rejection)
 
 
 def _require_expanded_roots(options: GroupOptions, reports: list[NodeReport]) -> None:

@@ -196,13 +196,11 @@ def _reject_quorum(group: str, quorum_timeout_s: float) -> None:
 
 def confirmed_membership(group: str, quorum_timeout_s: float) -> Membership | None:
     """Returns the membership from a leader that a majority has just confirmed; None if none is found in time."""
-    deadline_s = time.monotonic() + quorum_timeout_s
-    while True:
+    for _ in Deadline(quorum_timeout_s).polls(POLL_S):
         peers = peers_of(group)
-        view = ask_membership(peers)
-        if view is not None or not peers or time.monotonic() >= deadline_s:
-            return view
-        time.sleep(POLL_S)
+        if (view := ask_membership(peers)) is not None or not peers:
+            break
+    return view
 
 
 # -- the data of each member -------------------------------------------------------------------------------------------

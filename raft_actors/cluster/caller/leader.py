@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NoReturn
 
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.members.actors import ask_members, ask_membership, members_with_actors, peers_of
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted
@@ -74,29 +75,26 @@ def reject(group: str, reason: ChangeRejection) -> NoReturn:
 
 @dataclass(eq=False)
 class GroupLeader:
-    """Whichever member leads a group at present. Each `deadline_s` is a time on the monotonic clock."""
+    """Whichever member leads a group at present."""
 
     group: str
 
-    def view(self, deadline_s: float) -> Membership:
+    def view(self, deadline: Deadline) -> Membership:
         """Returns the configuration from a leader that a majority confirms. Raises `NoLeader`, `UnknownStore`."""
-        while True:
+        for _ in deadline.polls(POLL_S):
             peers = peers_of(self.group)
             if not members_with_actors(self.group) and find_actor(keeper_name(self.group)) is None:
                 raise unknown_store(self.group)
-            view = ask_membership(peers)
-            if view is not None:
+            if (view := ask_membership(peers)) is not None:
                 return view
-            if time.monotonic() > deadline_s:
-                raise NoLeader(
-                    f"store {self.group!r} has no leader that a majority confirms, so its members cannot be listed "
-                    f"or changed: check the members with {shell_command(self.group, 'status')}, and run "
-                    f"{shell_command(self.group, 'recover')} if a majority is lost permanently"
-                )
-            time.sleep(POLL_S)
+        raise NoLeader(
+            f"store {self.group!r} has no leader that a majority confirms, so its members cannot be listed "
+            f"or changed: check the members with {shell_command(self.group, 'status')}, and run "
+            f"{shell_command(self.group, 'recover')} if a majority is lost permanently"
+        )
 
-    def find_member(self, member_id: int, deadline_s: float) -> MemberView:
-        member = self.view(deadline_s).member(member_id)
+    def find_member(self, member_id: int, deadline: Deadline) -> MemberView:
+        member = self.view(deadline).member(member_id)
         if member is None:
             raise MembershipError(
                 f"store {self.group!r} has no member {member_id}: see {shell_command(self.group, 'member list')} "
@@ -121,7 +119,7 @@ class GroupLeader:
         )
         return answer
 
-    def change(self, change: Callable[[Membership, bool], Change | None], deadline_s: float) -> None:
+    def change(self, change: Callable[[Membership, bool], Change | None], deadline: Deadline) -> None:
         """Requests changes until `change` returns None for a committed configuration.
 
         Each round reads the configuration, calls `change(view, may_be_done)` for the change that is still needed, and
@@ -141,7 +139,7 @@ class GroupLeader:
         may_be_logged = False
         while True:
             with outcome_unknown_if(may_be_logged):
-                view = self.view(deadline_s)
+                view = self.view(deadline)
                 wanted = change(view, may_be_done)
             if view.committed:
                 if wanted is None:
@@ -160,7 +158,7 @@ class GroupLeader:
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
-            if time.monotonic() > deadline_s:
+            if deadline.has_passed:
                 outcome = "the change may still take effect" if may_be_logged else "nothing was changed"
                 raise MembershipError(
                     f"the members of store {self.group!r} could not be changed in time ({why}), and {outcome}: check "
@@ -170,29 +168,29 @@ class GroupLeader:
                 )
             time.sleep(POLL_S)
 
-    def annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
+    def annotate(self, update: Callable[[Annotations], Annotations], deadline: Deadline) -> None:
         """Commits the annotations that `update` returns for the current annotations."""
 
         def change(view: Membership, _: bool) -> Change | None:
             current = Annotations.decode(view.annotations)
             return None if update(current) == current else update(current).as_change()
 
-        self.change(change, deadline_s)
+        self.change(change, deadline)
 
-    def next_leader(self, before: Membership, deadline_s: float) -> MemberId:
+    def next_leader(self, before: Membership, deadline: Deadline) -> MemberId:
         """Waits for a leader of a later term than that of `before`, and returns its id."""
         with outcome_unknown_if(True):
-            while (view := self.view(deadline_s)).term <= before.term:
+            while (view := self.view(deadline)).term <= before.term:
                 time.sleep(POLL_S)
         return view.leader
 
 
-def change_settings(group: str, settings: Mapping[str, float], deadline_s: float) -> None:
+def change_settings(group: str, settings: Mapping[str, float], deadline: Deadline) -> None:
     """Commits these `DYNAMIC_SETTINGS` to the group's log, from where its keeper reads them. Raises
     `StartTimeout`."""
     try:
         GroupLeader(group).annotate(
-            lambda current: replace(current, settings={**current.settings, **settings}), deadline_s
+            lambda current: replace(current, settings={**current.settings, **settings}), deadline
         )
     except MembershipError as failure:
         raise StartTimeout(

@@ -140,7 +140,7 @@ def _start_or_attach(
     if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
         raise _no_archive(given, f"store {options.group!r} is not running", "give its storage_path too")
     keeper, existed = _find_or_create_keeper(options, deadline, phases)
-    running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
+    running = _within(keeper.options.remote(), deadline, options.group, made_here=not existed)
     check_version(options.group, running["version"])
     first: StartProgress | None = None  # the keeper's first answer to this caller
     progress: StartProgress | None = None
@@ -148,7 +148,7 @@ def _start_or_attach(
     work = MemberWork(options.group)
 
     def ask(method: str) -> Any:
-        return _within(getattr(keeper, method).remote(), deadline.at_s, options.group)
+        return _within(getattr(keeper, method).remote(), deadline, options.group)
 
     while True:
         progress = _next_progress(keeper, options.group, deadline, progress)
@@ -211,7 +211,7 @@ def _outcome(
 def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgress | None) -> StartProgress:
     """Polls the keeper. If the deadline passes during the call, the `last` answer says what the start waits for."""
     try:
-        progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, group)
+        progress: StartProgress = _within(keeper.progress.remote(), deadline, group)
     except StartTimeout:
         if last is None:
             raise
@@ -262,7 +262,7 @@ def _find_or_create_keeper(options: GroupOptions, deadline: Deadline, phases: Ph
         if (found := find_actor(keeper_name(options.group))) is not None:
             return found, True
         phases.report(STARTING_KEEPER)
-        found, was_made = create_keeper(_with_running_members_options(options, deadline.at_s), deadline, phases)
+        found, was_made = create_keeper(_with_running_members_options(options, deadline), deadline, phases)
         if found is not None:
             return found, not was_made
         time.sleep(POLL_S)
@@ -273,7 +273,7 @@ def _find_or_create_keeper(options: GroupOptions, deadline: Deadline, phases: Ph
     )
 
 
-def _with_running_members_options(options: GroupOptions, deadline_s: float) -> GroupOptions:
+def _with_running_members_options(options: GroupOptions, deadline: Deadline) -> GroupOptions:
     """Returns `options`, updated with the options of any members that are still running without a keeper.
 
     An interrupted shutdown can leave such members. With this caller's defaults, a new keeper would look for their data,
@@ -282,7 +282,7 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
     while (made_with := peers_were_made_with(options.group, ASK_TIMEOUT_S)) is None:
         if not peers_of(options.group):
             return options
-        if time.monotonic() > deadline_s:
+        if deadline.has_passed:
             raise StartFailed(
                 f"store {options.group!r} has members without a keeper, probably from an interrupted shutdown, and "
                 "none of them reports its data_dir: shut the store down first, then start it again"
@@ -310,12 +310,12 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
     )
 
 
-def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False) -> Any:
+def _within(ref: Any, deadline: Deadline, group: str, *, made_here: bool = False) -> Any:
     """Returns the result of a call to the keeper, and translates Ray's errors. `made_here` says whether this caller
     created the keeper."""
     check_head()  # the keeper may keep answering while it is itself waiting for Ray's head
     try:
-        return get(ref, max(0.5, deadline_s - time.monotonic()))
+        return get(ref, max(0.5, deadline.left_s))
     except ray.exceptions.GetTimeoutError:
         raise StartTimeout(
             f"store {group!r} did not start: Ray has not started its keeper actor in time; see `ray status` for "

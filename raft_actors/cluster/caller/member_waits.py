@@ -42,7 +42,7 @@ def wait_for_voter(
     work = MemberWork(leader.group, member_id)
     while True:
         with outcome_unknown_if(True):
-            member = leader.find_member(member_id, deadline.at_s)
+            member = leader.find_member(member_id, deadline)
         if member.voter:
             return
         keeper = find_actor(keeper_name(leader.group))
@@ -71,17 +71,17 @@ def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, 
     work = MemberWork(leader.group, new)
     readiness = Readiness(leader.group)
     with outcome_unknown_if(True):
-        commit_index = leader.view(deadline.at_s).commit_index
+        commit_index = leader.view(deadline).commit_index
     ready: set[DirectoryId | None] = set()
     while True:
         with outcome_unknown_if(True):
             if new is None:
-                voters = [each for each in leader.view(deadline.at_s).members if each.voter and not each.is_down]
+                voters = [each for each in leader.view(deadline).members if each.voter and not each.is_down]
             else:
-                voters = [leader.find_member(new, deadline.at_s)]
+                voters = [leader.find_member(new, deadline)]
         if (member := next((each for each in voters if each.directory_id not in ready), None)) is None:
             return
-        if (why := readiness.why_not(member.member_id, commit_index, deadline.at_s)) is None:
+        if (why := readiness.why_not(member.member_id, commit_index, deadline)) is None:
             ready.add(member.directory_id)
             continue
         sentence = f"waiting for member {member.member_id}: {work.poll(deadline) or why}"
@@ -106,7 +106,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
     readiness = Readiness(leader.group)
     while True:
         with outcome_unknown_if(True):
-            view = leader.view(deadline.at_s)
+            view = leader.view(deadline)
         if not view.moves and len({peer["node"] for peer in leader.voting_peers(view)}) >= spread:
             return
         joining = next((member for member in view.members if not member.voter), None)
@@ -116,7 +116,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
             its_work = work.setdefault(joining.member_id, MemberWork(leader.group, joining.member_id))
             sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
             # The keeper promotes the member only once it is ready.
-            if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline.at_s)):
+            if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline)):
                 sentence += f"; {why}"
         if sentence != reported:
             report(sentence)
@@ -135,7 +135,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
             )
 
 
-def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, deadline_s: float) -> DirectoryId | None:
+def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, deadline: Deadline) -> DirectoryId | None:
     """Returns the directory of the voter `to`, or else of the best voter but the leader, once that voter is ready.
 
     Does not wait if all candidates are down: the leader will reject the transfer, and say why. Raises
@@ -149,19 +149,19 @@ def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, de
         voters.sort(key=lambda each: (each.lag, each.silent_ms))
         reasons = []
         for voter in (each for each in voters if not each.is_down):
-            if (why := readiness.why_not(voter.member_id, commit_index, deadline_s)) is None:
+            if (why := readiness.why_not(voter.member_id, commit_index, deadline)) is None:
                 return voter.directory_id
             reasons.append(f"member {voter.member_id}: {why}")
         if not reasons:
             return voters[0].directory_id if voters else None
-        if time.monotonic() > deadline_s:
+        if deadline.has_passed:
             raise TransferFailed(
                 f"member {leader_id} still leads store {leader.group!r}, because no successor could serve clients yet "
                 f"({'; '.join(reasons)}): fix a server that fails, or wait for a slow one with a larger timeout_s",
                 outcome="not_done",
             )
         time.sleep(POLL_S)
-        view = leader.view(deadline_s)
+        view = leader.view(deadline)
 
 
 def _note_progress(member: MemberView, work: MemberWork, deadline: Deadline, problem: str | None) -> str:

@@ -18,7 +18,7 @@ from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from raft_actors.client.discovery import group_options
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, TRANSFER_TIMEOUT_S, GroupLeader, outcome_unknown_if
 from raft_actors.cluster.caller.member_waits import (
     Progress,
@@ -123,7 +123,7 @@ class Members:
         Raises:
             MembershipError: No leader answered in time.
         """
-        view = self._leader.view(time.monotonic() + limit_s(timeout_s))
+        view = self._leader.view(Deadline(timeout_s))
         return [_row(view, member) for member in view.members]
 
     @checked(timeout_s=TIME_LIMIT)
@@ -152,7 +152,7 @@ class Members:
             MembershipError: The id is already in use, or `timeout_s` has passed. After a timeout the keeper continues
                 to add the member: while it does not vote, call `add` again with its id to keep waiting.
         """
-        deadline, change_deadline_s = self._deadlines(timeout_s)
+        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         self._require_node(node)
         wanted: list[int] = []  # empty, or the id that `change` has chosen last
 
@@ -177,7 +177,7 @@ class Members:
             wanted[:] = [new]
             return AddMember(member=Member(member_id=MemberId(new), directory_id=EMPTY_SLOT, voter=False))
 
-        self._leader.change(change, change_deadline_s)
+        self._leader.change(change, _for_one_change(deadline))
         self._fill(MemberId(wanted[0]), node, deadline, on_progress)
         return wanted[0]
 
@@ -201,7 +201,7 @@ class Members:
         """
         deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         while True:
-            view = self._leader.view(deadline.at_s)
+            view = self._leader.view(deadline)
             moving = {member_id for move in view.moves for member_id in move}
             unfilled = [
                 member.member_id for member in view.members if not member.voter and member.member_id not in moving
@@ -235,15 +235,13 @@ class Members:
             MembershipError: The store has a `placement`. Or the free machines cannot run a member, or their disks are
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
-        deadline, change_deadline_s = self._deadlines(timeout_s)
-        peers = self._leader.voting_peers(self._leader.view(change_deadline_s))
+        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        peers = self._leader.voting_peers(self._leader.view(_for_one_change(deadline)))
         machines = len({peer["node"] for peer in peers})
-        spread = min(len(peers), machines + len(self._free_machines(peers, change_deadline_s)))
+        spread = min(len(peers), machines + len(self._free_machines(peers, _for_one_change(deadline))))
         with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
             if spread > machines:
-                self._leader.annotate(
-                    lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline.at_s
-                )
+                self._leader.annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline)
                 ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
                 wait_for_spread(self._leader, spread, deadline, report)
             wait_for_servers(self._leader, deadline, report)
@@ -262,12 +260,12 @@ class Members:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline_s = time.monotonic() + limit_s(timeout_s)
-        member = self._leader.find_member(member_id, deadline_s)
-        self._stop_leading(member.member_id, deadline_s)
-        self._leader.change(lambda view, _: self._removal(view, member, keep_slot=False), deadline_s)
+        deadline = Deadline(timeout_s)
+        member = self._leader.find_member(member_id, deadline)
+        self._stop_leading(member.member_id, deadline)
+        self._leader.change(lambda view, _: self._removal(view, member, keep_slot=False), deadline)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
-        while member.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
+        while member.member_id in members_with_actors(self._group) and not deadline.has_passed:
             time.sleep(POLL_S)
 
     @checked(timeout_s=TIME_LIMIT)
@@ -282,8 +280,8 @@ class Members:
         Raises:
             MembershipError: The member does not exist, is already a voter or has not caught up, or its slot is empty.
         """
-        deadline_s = time.monotonic() + limit_s(timeout_s)
-        member = self._leader.find_member(member_id, deadline_s)
+        deadline = Deadline(timeout_s)
+        member = self._leader.find_member(member_id, deadline)
         if member.directory_id is None:
             raise MembershipError(
                 f"cannot promote member {member_id}, because its slot is empty: wait until the store has started the "
@@ -298,7 +296,7 @@ class Members:
             voting = current is not None and current.voter and current.directory_id == directory_id
             return None if voting else Promote(directory_id=directory_id)
 
-        self._leader.change(change, deadline_s)
+        self._leader.change(change, deadline)
 
     @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
@@ -330,13 +328,13 @@ class Members:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline, change_deadline_s = self._deadlines(timeout_s)
+        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
         self._require_node(node)
-        member = self._leader.find_member(member_id, change_deadline_s)
+        member = self._leader.find_member(member_id, _for_one_change(deadline))
         if member.voter:
-            _require_others(self._group, self._leader.view(change_deadline_s), member)  # before leadership is moved
-            self._stop_leading(member.member_id, deadline.at_s)
-            change_deadline_s = min(deadline.at_s, time.monotonic() + TIMEOUT_S)
+            # Checked before leadership is moved.
+            _require_others(self._group, self._leader.view(_for_one_change(deadline)), member)
+            self._stop_leading(member.member_id, deadline)
 
             def change(view: Membership, _: bool) -> Change | None:
                 wanted = self._removal(view, member, keep_slot=True)
@@ -344,11 +342,11 @@ class Members:
                     _require_others(self._group, view, member)  # another replacement may have begun since
                 return wanted
 
-            self._leader.change(change, change_deadline_s)
+            self._leader.change(change, _for_one_change(deadline))
         # Only now, or the keeper might begin to move this very member.
         with outcome_unknown_if(member.voter):
             self._leader.annotate(
-                lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline.at_s
+                lambda old: replace(old, disk_repairs=replace(old.disk_repairs, times_s=())), deadline
             )
         self._fill(member.member_id, node, deadline, on_progress)
 
@@ -368,22 +366,22 @@ class Members:
             MembershipError: Leadership did not move to the requested member, the member does not exist, or no leader
                 answered in time.
         """
-        deadline_s = time.monotonic() + limit_s(timeout_s)
+        deadline = Deadline(timeout_s)
         while True:
-            view = self._leader.view(deadline_s)
+            view = self._leader.view(deadline)
             if to is not None and view.leader == to:
                 return to
-            if to is not None and not self._leader.find_member(to, deadline_s).voter:
+            if to is not None and not self._leader.find_member(to, deadline).voter:
                 raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
-            successor = wait_for_successor(self._leader, view, to, deadline_s)
+            successor = wait_for_successor(self._leader, view, to, deadline)
             ended = self._leader.ask(view, partial(TransferRequested, to=successor))
             if isinstance(ended, NotLeader):  # the leader has just stopped
                 ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
             if isinstance(ended, TransferEnded) and ended.done:
-                leader = int(self._leader.next_leader(view, deadline_s))
+                leader = int(self._leader.next_leader(view, deadline))
                 if to is None or leader == to:
                     return leader
-                if time.monotonic() <= deadline_s:
+                if not deadline.has_passed:
                     continue  # the target lost leadership immediately, or another member was elected first
                 raise TransferFailed(
                     f"leadership of store {self._group!r} moved to member {leader} instead of member {to}: try again",
@@ -396,7 +394,7 @@ class Members:
                     outcome="unknown",
                 )
             again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
-            if not again or time.monotonic() > deadline_s:
+            if not again or deadline.has_passed:
                 raise TransferFailed(
                     f"leadership of store {self._group!r} did not move ({ended.why.value}): member {view.leader} "
                     f"still leads; see {shell_command(self._group, 'member list')} for members that lag, and try again",
@@ -405,21 +403,15 @@ class Members:
 
     # -- steps of the calls -------------------------------------------------------------------------------------------
 
-    def _deadlines(self, timeout_s: float | UseDefault | None) -> tuple[Deadline, float]:
-        """Returns the deadlines of the whole call and of its first change. The first change gets less time, because it
-        either commits quickly or does not commit at all."""
-        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
-        return deadline, min(deadline.at_s, time.monotonic() + TIMEOUT_S)
-
     def _require_node(self, node: str | None) -> None:
         if node is not None and not any(names(node, each) for each in live_nodes()):
             raise MembershipError(
                 f"no live node matches {node!r}: give a node's address, a node id from `ray list nodes`, or LABEL=VALUE"
             )
 
-    def _free_machines(self, peers: Sequence[PeerRow], deadline_s: float) -> set[str]:
+    def _free_machines(self, peers: Sequence[PeerRow], deadline: Deadline) -> set[str]:
         """Returns the addresses of the machines without a member that one of these members could move to."""
-        options = group_options(self._group, max(0.0, deadline_s - time.monotonic()))
+        options = group_options(self._group, deadline.left_s)
         if not options or options["placement"] is not None:
             why = "has a placement, which decides where its members run" if options else "has no keeper that answers"
             raise MembershipError(
@@ -465,12 +457,12 @@ class Members:
             return RemoveSlot(member_id=current.member_id)
         return RemoveMember(directory_id=current.directory_id, keep_slot=keep_slot)
 
-    def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
+    def _stop_leading(self, member_id: MemberId, deadline: Deadline) -> None:
         """Tries to move leadership away from a member that is about to be removed. A leader that removes itself leaves
         its clients without an answer."""
-        view = self._leader.view(deadline_s)
+        view = self._leader.view(deadline)
         if view.leader == member_id:
-            wait_for_successor(self._leader, view, None, deadline_s)  # without one, the removal would begin an outage
+            wait_for_successor(self._leader, view, None, deadline)  # without one, the removal would begin an outage
             try:
                 self.move_leader(timeout_s=TRANSFER_TIMEOUT_S)
             except (TransferFailed, NoLeader):
@@ -480,6 +472,11 @@ class Members:
         with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
             wait_for_voter(self._leader, member_id, node, deadline, report)
             wait_for_servers(self._leader, deadline, report, member_id)
+
+
+def _for_one_change(deadline: Deadline) -> Deadline:
+    """A change gets less time than the whole call, because it either commits quickly or does not commit at all."""
+    return Deadline(min(deadline.left_s, TIMEOUT_S))
 
 
 def _row(view: Membership, member: MemberView) -> MemberRow:

@@ -6,10 +6,10 @@ minute. A caller that restarted the other members meanwhile would leave no serve
 
 from __future__ import annotations
 
-import time
 from typing import Final
 
 from raft_actors.cluster.members.descriptions import is_ready
+from raft_actors.common.clock import TimeLimit
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import ask
 from raft_actors.network.names import server_name
@@ -28,9 +28,9 @@ class Readiness:
         self._group = group
         self._first_failure_counts: dict[MemberId, int] = {}
 
-    def why_not(self, member_id: MemberId, commit_index: int, deadline_s: float) -> str | None:
+    def why_not(self, member_id: MemberId, commit_index: int, deadline: TimeLimit) -> str | None:
         """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
-        timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline_s - time.monotonic()))
+        timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline.left_s))
         server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
         if server is None:
             return "its server does not answer"

@@ -9,7 +9,6 @@ driver, which releases the mutex.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -19,6 +18,7 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.cluster import restore
 from raft_actors.cluster.caller.shutdown import NAME_WAIT_S, end_keeper
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.nodes import own_variables, supply_nodes
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.cluster.shipping.job_environment import environment_advice
@@ -47,17 +47,15 @@ def restorer_of(options: GroupOptions, where: dict[str, Any], *, rejection: str)
     if options.has_user_class:
         # The restorer only reports the name of a user's class, and its node may lack the class's module.
         options = replace(options, machine=type(options.machine.__name__, (), {}))
-    deadline_s = time.monotonic() + NAME_WAIT_S
     name = keeper_name(options.group)
     actor_options = {"name": name, "namespace": NAMESPACE, "max_restarts": 0, **IN_NO_GROUP}
     actor_class = restore.RayRestorer.options(**{**actor_options, **where, **own_variables()})
-    while True:
+    for _ in Deadline(NAME_WAIT_S).polls(NAME_POLL_S):
         restorer, was_made = create_or_find(name, lambda: actor_class.remote(options))
         if was_made:
             break
-        if time.monotonic() >= deadline_s:
-            raise AlreadyExists(rejection)
-        time.sleep(NAME_POLL_S)
+    else:
+        raise AlreadyExists(rejection)
     try:
         _await_launch(options.group, restorer)
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +10,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.cluster.caller import archive_settings, lifecycle
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveOptions, ArchiveSettings
@@ -51,7 +51,7 @@ def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
 
 
 def change(timeout_s: float = 10, **given: float) -> None:
-    archive_settings.change_archive_settings("jobs", given, time.monotonic() + timeout_s)
+    archive_settings.change_archive_settings("jobs", given, Deadline(timeout_s))
 
 
 def test_a_change_keeps_the_other_values_and_a_repeated_value_commits_nothing(leader: Leader) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -71,7 +70,7 @@ class Leader(Members, GroupLeader):
         assert isinstance(following, Configuration), following
         self.members, self.index = following, self.index + 1
 
-    def view(self, deadline_s: float) -> Membership:
+    def view(self, deadline: Deadline) -> Membership:
         self.looks += 1
         members = tuple(
             MemberView(
@@ -123,7 +122,7 @@ class Leader(Members, GroupLeader):
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: object) -> None:
         self.filled.append(member_id)
 
-    def _stop_leading(self, member_id: MemberId, deadline_s: float) -> None:
+    def _stop_leading(self, member_id: MemberId, deadline: Deadline) -> None:
         """Another one leads."""
 
 
@@ -135,8 +134,8 @@ class Moving(Leader):
         self.leaders = [*leaders]
         self.transfers = 0
 
-    def view(self, deadline_s: float) -> Membership:
-        return replace(super().view(deadline_s), leader=MemberId(self.leaders[0]), term=Term(1 + self.transfers))
+    def view(self, deadline: Deadline) -> Membership:
+        return replace(super().view(deadline), leader=MemberId(self.leaders[0]), term=Term(1 + self.transfers))
 
     def ask(self, view: Membership, question: Callable[..., Question]) -> Answer | None:
         asked = question(question_id=1, now_ms=0)
@@ -275,7 +274,7 @@ class TestLeaderTransfer:
     ) -> None:
         monkeypatch.setattr(Leader, "_stop_leading", stop_leading := Mock())
         three().replace(0, timeout_s=600)
-        assert stop_leading.call_args.args[1] > time.monotonic() + 500
+        assert stop_leading.call_args.args[1].left_s > 500
 
     def test_the_transfer_fails_at_its_deadline(self) -> None:
         with pytest.raises(TransferFailed, match="to member 2 instead of member 3") as rejection:
@@ -355,10 +354,10 @@ class TestAMajorityThatIsLost:
     def outcome(leader: Leader, is_lost: Callable[[], object], call: Callable[[], object]) -> str:
         view = leader.view
 
-        def view_until_lost(deadline_s: float) -> Membership:
+        def view_until_lost(deadline: Deadline) -> Membership:
             if is_lost():
                 raise NoLeader("no majority")
-            return view(deadline_s)
+            return view(deadline)
 
         leader.view = view_until_lost  # type: ignore[method-assign]
         with pytest.raises(NoLeader) as failure:

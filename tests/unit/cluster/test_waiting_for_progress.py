@@ -50,7 +50,7 @@ class SlowMember:
         self.server_at: Callable[[int], Any] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
-        for module in (deadline, member_work, first_write, membership, leader, member_waits, readiness, backup):
+        for module in (deadline, member_work, first_write, membership, leader, member_waits, backup):
             self.patch(module, time=SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
         self.patch(
             member_work,
