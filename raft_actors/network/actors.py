@@ -411,7 +411,7 @@ def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
 
 
 class Wire(Protocol):
-    """The transport of a process's outgoing calls, where faults can be injected."""
+    """The transport of a process's outgoing calls, where faults can be injected. The methods here inject none."""
 
     def send(
         self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
@@ -419,11 +419,11 @@ class Wire(Protocol):
         """Make a call with `size_bytes` of arguments to `dst`: a member's number, or `"s0"` for member 0's server.
 
         Exceptions from `begin` propagate if it runs synchronously."""
-        ...
+        begin().add_done_callback(ended)
 
     def is_clear(self, dst: int | str, method: str) -> bool:
         """Whether no fault applies to such a call now, so that its caller may bypass `send`. Takes no lock."""
-        ...
+        return True
 
     def receive(
         self,
@@ -437,47 +437,17 @@ class Wire(Protocol):
         """Report a call that has bypassed `send`, with its answer; None if it failed. Takes no lock.
 
         Returns False if a fault, which began during the call, withholds the answer until this `time.monotonic`."""
-        ...
+        return True
 
     def finish_sync(self, began_s: float) -> None:
         """Wait until this member's sync, which began at this `time.monotonic`, has taken the time of a slow disk."""
-        ...
 
     def close(self) -> None:
         """Stop sending. The `ended` callbacks of calls in flight may never run."""
-        ...
 
 
-class _Direct:
+class _Direct(Wire):
     """The wire that passes calls straight to Ray."""
-
-    def send(
-        self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
-    ) -> None:
-        """Like `Wire.send`."""
-        begin().add_done_callback(ended)
-
-    def is_clear(self, dst: int | str, method: str) -> bool:
-        """Like `Wire.is_clear`: always."""
-        return True
-
-    def receive(
-        self,
-        dst: int | str,
-        method: str,
-        size_bytes: int,
-        answer: bytes | None,
-        until_s: float,
-        dropped: Dropped = ignore_drop,
-    ) -> bool:
-        """Like `Wire.receive`: every answer arrives."""
-        return True
-
-    def finish_sync(self, began_s: float) -> None:
-        """Like `Wire.finish_sync`: no disk is slowed."""
-
-    def close(self) -> None:
-        """Like `Wire.close`: there is nothing to end."""
 
 
 DIRECT: Final[Wire] = _Direct()
