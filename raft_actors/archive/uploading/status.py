@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from raft_actors.archive.formats import Owner
 from raft_actors.config import ArchiveSettings
+
+if TYPE_CHECKING:  # a peer without an archive loads this file, and should not load the archive's formats
+    from raft_actors.archive.formats import Owner
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +19,7 @@ class UploadStatus:
     """The generation's number, once it is known."""
     flushed_index: int = 0
     """Every later restore contains the log up to this index. A flush may return once this reaches its read index."""
-    current_at_s: float
+    current_at_s: float = 0.0
     """Everything that was committed at this time (by `clock`) is flushed. The archive's lag is measured from here."""
     error: Exception | None = None
     """The error of a task that is still due. Otherwise the loss of an object, until a new snapshot repairs it."""

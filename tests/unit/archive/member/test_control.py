@@ -19,8 +19,8 @@ from raft_actors.archive.member.control import (
     ArchiveControl,
     SupersededNotice,
     UploadOrder,
-    UploadProgress,
 )
+from raft_actors.archive.uploading.status import UploadStatus
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Command, Entry
@@ -75,14 +75,14 @@ class Bench:
         assert order is not None
         return order
 
-    def upload(self, order: UploadOrder | None = None, **progress: Any) -> None:
+    def upload(self, order: UploadOrder | None = None, due_ms: int | None = None, **progress: Any) -> None:
         order = order or self.begin()
-        index = order.wanted_index or self.state.commit_index
-        done = UploadProgress(flushed_index=index, owner=3, due_ms=self.now_ms + EVERY_MS, has_ended=order.ends)
-        self.archive.stepped(replace(done, **progress), self.now_ms)
+        done = UploadStatus(flushed_index=order.wanted_index or self.state.commit_index, owner=3, ended=order.ends)
+        due_ms = self.now_ms + EVERY_MS if due_ms is None else due_ms
+        self.archive.stepped(replace(done, **progress), due_ms, self.now_ms)
 
     def fail(self) -> None:
-        self.upload(flushed_index=self.archive.flushed_index, error="403")
+        self.upload(flushed_index=self.archive.flushed_index, error=OSError("403"))
 
     def pass_time(self, ms: int) -> None:
         self.now_ms += ms
@@ -146,7 +146,7 @@ def test_a_hanging_step_is_reported_as_an_error_until_it_ends(bench: Bench) -> N
 
 def test_a_damaged_archive_resets_the_flushed_index(bench: Bench) -> None:
     bench.pass_time(EVERY_MS)
-    bench.upload(flushed_index=0, error="it has lost its record")
+    bench.upload(flushed_index=0, error=OSError("it has lost its record"))
     assert bench.reports[-1].flushed_index == 0
 
 
@@ -154,7 +154,7 @@ class TestAwaitingTheFirstSnapshot:
     def test_a_leader_serves_once_a_flush_could_return(self) -> None:
         bench = Bench(is_pending=True)
         bench.archive.role_changed(Role.LEADER, Term(9), 0)
-        bench.upload(flushed_index=0, error="403", due_ms=0)
+        bench.upload(flushed_index=0, error=OSError("403"), due_ms=0)
         why = "the store serves no caller until its first snapshot is uploaded to s3://b/g: wait and retry (403)"
         assert bench.archive.rejection(0) == bench.reports[-1].rejection == AwaitingFirstSnapshot(why=why)
         bench.upload()
@@ -214,7 +214,7 @@ def test_the_lag_counts_from_when_the_archive_was_last_current(bench: Bench) -> 
     order, index = bench.begin(), bench.state.commit_index
     bench.commit()
     bench.pass_time(1_000)
-    bench.upload(order, flushed_index=index, current_ms=bench.now_ms - 1_000)
+    bench.upload(order, flushed_index=index, current_at_s=bench.now_ms / 1000 - 1)
     row = bench.archive.row(bench.now_ms)
     assert (row["archive_lag_s"], row["archive_error"]) == (1, None)
 
@@ -251,14 +251,14 @@ class TestShutdown:
     def test_an_end_that_has_failed_is_not_marked_once_writes_continue(self, bench: Bench) -> None:
         bench.archive.reject_writes(60_000)
         bench.archive.end(0)
-        bench.upload(error="403", has_ended=False)
+        bench.upload(error=OSError("403"), ended=False)
         bench.pass_time(60_000)
         assert not bench.begin().ends
 
     def test_a_final_snapshot_continues_after_the_end_is_marked(self, bench: Bench) -> None:
         bench.archive.reject_writes(60_000)
         bench.archive.end(0)
-        bench.upload(needs_snapshot=True, due_ms=0)
+        bench.upload(snapshot_pending=True, due_ms=0)
         assert bench.archive.has_ended
         assert bench.begin().ends
 
