@@ -298,7 +298,6 @@ class Uploader:
 
     async def _write(self, name: Name, data: bytes) -> None:
         await self._context.bucket.create(str(name), data)  # an existing object of this name has the same content
-        self.status = replace(self.status, uploaded_bytes=self.status.uploaded_bytes + len(data))
         self._integrity.note_written(name, self._demand)
 
     # -- check ----------------------------------------------------------------------------------------------------

@@ -39,7 +39,6 @@ class UploadStatus:
     """The index that the next snapshot must cover. It is beyond the log's end if the last snapshot was unreadable."""
     snapshot_index: int = 0
     """The index of the snapshot with which a restore would begin; 0 if it is unknown."""
-    uploaded_bytes: int = 0
     uploading_bytes: int = 0
     """The bytes so far of the snapshot that is being uploaded."""
     verified_bytes: int = 0
