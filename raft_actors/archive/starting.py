@@ -47,6 +47,7 @@ from raft_actors.archive.points import Point
 from raft_actors.archive.probes import confirm_snapshots, unlisted
 from raft_actors.archive.reading import OnProgress, in_batches, require_intact
 from raft_actors.archive.survey import Survey, survey
+from raft_actors.archive.uploading.inputs import Context
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import (
@@ -635,23 +636,18 @@ class LeaderStarter(Starter):
     data: where a start would restore, or would suspect a clone, this class raises `ArchiveInUse`.
     """
 
-    def __init__(
-        self,
-        bucket: Bucket,
-        options: ArchiveOptions,
-        cluster_id: bytes,
-        *,
-        clock: Callable[[], float],
-        wall_clock_us: Callable[[], int],
-        rng: Random,
-        limits: ArchiveLimits = LIMITS,
-    ) -> None:
+    def __init__(self, context: Context) -> None:
         # This start is still running, so it has no last entry. `joins` in source.py checks later whether this leader
         # has everything that the start uploaded.
-        starts = {**(options.earlier_starts or {}), options.start_id: _NO_END}
-        local = LocalData(cluster_id=cluster_id, has_majority=True, starts=starts)
+        starts = {**(context.options.earlier_starts or {}), context.options.start_id: _NO_END}
         super().__init__(
-            bucket, options, clock=clock, wall_clock_us=wall_clock_us, rng=rng, local=[local], limits=limits
+            context.bucket,
+            context.options,
+            clock=context.clock,
+            wall_clock_us=context.wall_clock_us,
+            rng=context.rng,
+            local=[LocalData(cluster_id=context.genesis.cluster_id, has_majority=True, starts=starts)],
+            limits=context.limits,
         )
 
     def _is_own(self, present: Owner, owners: Listing) -> bool:

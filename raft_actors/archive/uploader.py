@@ -33,19 +33,15 @@ uploading/. At most one segment or one part is in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from math import inf
-from random import Random
 
-from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import ArchivedSegment, encode_segment, encode_settings
 from raft_actors.archive.layout import Name, RecordName, RevisionName, SegmentName
-from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.owners import check_owner, find_generation
 from raft_actors.archive.points import Flaw
 from raft_actors.archive.retention import garbage, retention_warning
-from raft_actors.archive.source import Source, joins
+from raft_actors.archive.source import joins
 from raft_actors.archive.survey import MISSING, Survey
 from raft_actors.archive.tail import Tail
 from raft_actors.archive.uploading.heartbeats import Heartbeats
@@ -58,8 +54,7 @@ from raft_actors.archive.uploading.snapshots import SnapshotUploader
 from raft_actors.archive.uploading.status import UploadStatus
 from raft_actors.archive.uploading.surveys import Surveyor
 from raft_actors.archive.uploading.timestamps import Timestamps
-from raft_actors.config import ArchiveOptions, ArchiveSettings
-from raft_actors.core.entries import Genesis
+from raft_actors.config import ArchiveSettings
 from raft_actors.core.types import Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse
 
@@ -67,38 +62,14 @@ from raft_actors.errors import ArchiveDamaged, ArchiveInUse
 class Uploader:
     """Uploads for one member during one term as leader. Only one thread may call `step` and `close`."""
 
-    def __init__(
-        self,
-        bucket: Bucket,
-        source: Source,
-        options: ArchiveOptions,
-        *,
-        genesis: Genesis,
-        term: Term,
-        clock: Callable[[], float],
-        wall_clock_us: Callable[[], int],
-        rng: Random,
-        limits: ArchiveLimits = LIMITS,
-    ) -> None:
-        """`term` is the term of the last entry in the leader's log after its election.
-
-        `clock` is monotonic, in seconds. `wall_clock_us` returns the microseconds since 1970.
-        """
-        self._context = context = Context(
-            bucket=bucket,
-            source=source,
-            options=options,
-            genesis=genesis,
-            clock=clock,
-            wall_clock_us=wall_clock_us,
-            rng=rng,
-            limits=limits,
-        )
+    def __init__(self, context: Context, term: Term) -> None:
+        """`term` is the term of the last entry in the leader's log after its election."""
+        self._context = context
         self._term = term
-        self._settings = ArchiveSettings().started_with(options)  # each survey replaces them with the archive's
+        self._settings = ArchiveSettings().started_with(context.options)  # a survey replaces them with the archive's
         self._change: ArchiveSettings | None = None  # the latest change in the log, which the archive may still lack
-        self.status = UploadStatus(current_at_s=clock())
-        self._demand = Demand(committed=source.committed())
+        self.status = UploadStatus(current_at_s=context.clock())
+        self._demand = Demand(committed=context.source.committed())
         self._ownership = LateOwnership(context)  # acquires ownership if the keeper has not done so at the start
         self._rounds = Rounds(context)
         self._reset_generation_state()

@@ -23,7 +23,7 @@ from raft_actors import kv
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.archive.bucket import Listed, complete
 from raft_actors.archive.uploader import Uploader
-from raft_actors.archive.uploading.inputs import EndCheck
+from raft_actors.archive.uploading.inputs import Context, EndCheck
 from raft_actors.core.entries import Command, Entry, Genesis, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
 from raft_actors.kv import config
@@ -149,9 +149,15 @@ class ArchivedDay:
             member.put({f"{at:06}": rng.randbytes(VALUE_BYTES) for at in range(first, first + 1000)}, path.now_s)
         options = path.options()
         complete(path.plan(options).begin_generation(member.genesis.cluster_id))
-        uploader = Uploader(
-            bucket, member, options, genesis=member.genesis, term=Term(1), wall_clock_us=path.now_us, **path.environment
+        context = Context(
+            bucket=bucket,
+            source=member,
+            options=options,
+            genesis=member.genesis,
+            wall_clock_us=path.now_us,
+            **path.environment,
         )
+        uploader = Uploader(context, Term(1))
         while member.takes_snapshots or not uploader.status.snapshot_pending:
             member.takes_snapshots = path.now_s < DAY_S
             self._last_put += 1

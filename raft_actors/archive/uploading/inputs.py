@@ -13,7 +13,7 @@ from math import inf
 from random import Random
 
 from raft_actors.archive.bucket import Bucket
-from raft_actors.archive.limits import ArchiveLimits
+from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.source import Source
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Genesis
@@ -36,9 +36,11 @@ class Context:
     options: ArchiveOptions
     genesis: Genesis
     clock: Callable[[], float]
+    """Monotonic, in seconds."""
     wall_clock_us: Callable[[], int]
+    """Returns the microseconds since 1970."""
     rng: Random
-    limits: ArchiveLimits
+    limits: ArchiveLimits = LIMITS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -37,15 +37,7 @@ class LateOwnership:
         - The bucket fails. The call raises `BucketError`.
         """
         cluster_id = self._context.genesis.cluster_id
-        starter = self._starter = self._starter or LeaderStarter(
-            self._context.bucket,
-            self._context.options,
-            cluster_id,
-            clock=self._context.clock,
-            wall_clock_us=self._context.wall_clock_us,
-            rng=self._context.rng,
-            limits=self._context.limits,
-        )
+        starter = self._starter = self._starter or LeaderStarter(self._context)
         try:
             plan = await starter.poll()
         except ArchiveRejected:

@@ -18,7 +18,7 @@ from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import LocalData, Starter, StartPlan
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.uploader import Uploader
-from raft_actors.archive.uploading.inputs import EndCheck
+from raft_actors.archive.uploading.inputs import Context, EndCheck
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term
@@ -101,15 +101,15 @@ class Leader:
         history.term = Term(history.term + 1)
         history.write(int(commits))
         genesis = Genesis(cluster_id=cluster_id, group="jobs", configuration=CONFIGURATION, settings=b"settings")
-        self.uploader = Uploader(
-            path.bucket,
-            history,
-            self.options,
+        context = Context(
+            bucket=path.bucket,
+            source=history,
+            options=self.options,
             genesis=genesis,
-            term=history.term,
             wall_clock_us=path.now_us,
             **path.environment,
         )
+        self.uploader = Uploader(context, history.term)
 
     @property
     def local(self) -> list[LocalData]:
