@@ -54,7 +54,7 @@ TIMEOUT_S: Final = 300.0
 
 @dataclass(frozen=True, slots=True)
 class _StateInMemory:
-    """An `OpenSnapshot`."""
+    """A `SnapshotSource`."""
 
     meta: SnapshotMeta
     state: bytes

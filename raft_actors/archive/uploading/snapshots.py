@@ -16,19 +16,19 @@ from math import inf
 
 from raft_actors.archive.formats import Manifest, encode_manifest, encode_part
 from raft_actors.archive.layout import ManifestName, Name, PartName, RecordName, Upload, random_id
-from raft_actors.archive.source import OpenSnapshot
 from raft_actors.archive.tail import Tail
 from raft_actors.archive.uploading.inputs import Context, Demand
 from raft_actors.archive.uploading.timestamps import Timestamps
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import LogIndex
 from raft_actors.errors import BucketError, StorageError
+from raft_actors.storage.interface import SnapshotSource
 
 
 class _SnapshotUpload:
     """Encodes the objects of one snapshot, one at a time. A failed write is retried under the same name."""
 
-    def __init__(self, snapshot: OpenSnapshot, upload: Upload, genesis: Genesis, now_s: float) -> None:
+    def __init__(self, snapshot: SnapshotSource, upload: Upload, genesis: Genesis, now_s: float) -> None:
         self.snapshot, self.upload = snapshot, upload
         self.progress_s = now_s  # when the upload began, or last wrote an object
         self._genesis, self._chunks = genesis, snapshot.chunks()
