@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from typing import Final, TypeVar
 
+from raft_actors.common.clock import TimeLimit
+from raft_actors.common.process import in_thread
 from raft_actors.errors import BucketUnreachable
 
 T = TypeVar("T")
@@ -29,7 +30,7 @@ class BucketCalls:
     def __init__(self, uri: str, timeout_s: float, total_s: float = math.inf) -> None:
         self._uri = uri
         self._timeout_s = timeout_s
-        self._deadline_s = time.monotonic() + total_s
+        self._total = TimeLimit(total_s)
         self._threads = threading.BoundedSemaphore(THREADS_MAX)
 
     def run(self, call: Callable[[], T]) -> T:
@@ -38,7 +39,7 @@ class BucketCalls:
 
     def run_all(self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Runs the calls concurrently, and returns their results in order."""
-        timeout_s = min(self._timeout_s, self._deadline_s - time.monotonic())
+        timeout_s = min(self._timeout_s, self._total.left_s)
         if timeout_s <= 0:
             raise BucketUnreachable(
                 f"the timeout expired before the transfer to {self._uri} had finished: pass a longer timeout"
@@ -51,23 +52,15 @@ class BucketCalls:
     def _begin(self, call: Callable[[], T]) -> Future[T]:
         if not self._threads.acquire(blocking=False):
             raise self._no_answer(f"to {THREADS_MAX} earlier calls")
-        future: Future[T] = Future()
-        future.add_done_callback(lambda _: self._threads.release())
         try:
-            # Unlike an executor's thread, a daemon thread does not keep the process from exiting.
-            threading.Thread(target=_settle, args=(future, call), name="bucket call", daemon=True).start()
+            future = in_thread("bucket call", call)
         except RuntimeError:
-            future.set_exception(
-                BucketUnreachable(f"cannot start a thread to access {self._uri}: raise the process limit (ulimit -u)")
-            )
+            self._threads.release()
+            raise BucketUnreachable(
+                f"cannot start a thread to access {self._uri}: raise the process limit (ulimit -u)"
+            ) from None
+        future.add_done_callback(lambda _: self._threads.release())
         return future
 
     def _no_answer(self, when: str) -> BucketUnreachable:
         return BucketUnreachable(f"{self._uri} gave no answer {when}: check its server and the network")
-
-
-def _settle(future: Future[T], call: Callable[[], T]) -> None:
-    try:
-        future.set_result(call())
-    except BaseException as failure:
-        future.set_exception(failure)

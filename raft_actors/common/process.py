@@ -18,9 +18,12 @@ import time
 import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from concurrent.futures import Future
+from typing import Final, NamedTuple, TypeVar
 
 import psutil
+
+T = TypeVar("T")
 
 SWITCH_INTERVAL_S: Final = 0.0001
 """How long a thread keeps the GIL while another waits. With Python's 5 ms, an answer would wait for a busy thread."""
@@ -53,6 +56,20 @@ def niceness() -> int:
         return os.getpriority(os.PRIO_PROCESS, 0)
     except OSError:
         return 0
+
+
+def in_thread(name: str, call: Callable[[], T]) -> Future[T]:
+    """Runs `call` in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            result.set_result(call())
+        except BaseException as failure:  # the caller gets it
+            result.set_exception(failure)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return result
 
 
 def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every_s: float, times: int) -> None:

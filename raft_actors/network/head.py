@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors.common.process import in_thread
 from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
 from raft_actors.network.disconnecting import IN_USE
 
@@ -85,7 +86,7 @@ class Head:
         with self._lock:
             sent_s, answer = self._probe
             if answer.done() and time.monotonic() - sent_s >= PROBE_INTERVAL_S:
-                self._probe = time.monotonic(), _in_thread("raft-head-probe", partial(self.run, self._request_probe))
+                self._probe = time.monotonic(), in_thread("raft-head-probe", partial(self.run, self._request_probe))
 
     def notice_silence(self, seconds: float) -> bool:
         """Returns whether the probe has been unanswered for this long. If so, logs a warning, once for each probe.
@@ -109,7 +110,7 @@ class Head:
         if not self._slots.acquire(timeout=POLL_S):
             return None
         try:
-            answer = _in_thread("raft-head-request", partial(self.run, request))
+            answer = in_thread("raft-head-request", partial(self.run, request))
         except BaseException:
             self._slots.release()
             raise
@@ -134,20 +135,6 @@ class Head:
     def _require_connection(self) -> None:
         if not self._is_connected():  # a request would make Ray start a new cluster on this machine
             raise UnsupportedEnvironment("this process left Ray during the call: call ray.init() and try again")
-
-
-def _in_thread(name: str, request: Callable[[], T]) -> Future[T]:
-    """Runs the request in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
-    answer: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            answer.set_result(request())
-        except BaseException as failure:  # the caller gets it
-            answer.set_exception(failure)
-
-    threading.Thread(target=run, name=name, daemon=True).start()
-    return answer
 
 
 # -- scopes -----------------------------------------------------------------------------------------------------------
