@@ -34,6 +34,7 @@ from ray.exceptions import (
     RayTaskError,
     RuntimeEnvSetupError,
 )
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.common.system import require_supported_system
 from raft_actors.core.types import MemberId
@@ -283,6 +284,11 @@ def detached(name: str, *, max_restarts: int) -> dict[str, Any]:
     ours."""
     named = {"name": name, "namespace": NAMESPACE, "lifetime": "detached", "num_cpus": 0, **IN_NO_GROUP}
     return named | {"max_restarts": max_restarts, "max_task_retries": 0}
+
+
+def only_on(node_id: str) -> dict[str, Any]:
+    """Options of a task or an actor that must run on the node with this id, and ends with that node."""
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)}
 
 
 def inherited_environment() -> Mapping[str, Any]:

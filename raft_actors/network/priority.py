@@ -20,9 +20,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.network.actors import answers_of, connection, inherited_environment
+from raft_actors.network.actors import answers_of, connection, inherited_environment, only_on
 from raft_actors.network.head import ask_head
 from raft_actors.network.ray_internals import read_from_head, write_to_head
 
@@ -88,8 +87,7 @@ def ask_nodes(node_ids: Sequence[str], timeout_s: float) -> None:
 
 
 def _ask(node_id: str) -> Any:
-    there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-    return ask_head(lambda: _variable_here.options(scheduling_strategy=there).remote(NICENESS_VARIABLE))
+    return ask_head(lambda: _variable_here.options(**only_on(node_id)).remote(NICENESS_VARIABLE))
 
 
 @ray.remote(num_cpus=0, max_retries=0)

@@ -14,12 +14,11 @@ import threading
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.cluster.members.actors import from_fragments, packed
 from raft_actors.cluster.shipping import release
 from raft_actors.cluster.shipping.packages import with_packages
-from raft_actors.network.actors import begin, in_fragments
+from raft_actors.network.actors import begin, in_fragments, only_on
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.relay.actor import Relay
@@ -53,8 +52,7 @@ class Relays:
         with self._lock:
             self._forget_ended()
             if node_id not in self._by_node:
-                there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-                made = RELAY.options(**with_packages(with_priority_if_needed({"scheduling_strategy": there}, node_id)))
+                made = RELAY.options(**with_packages(with_priority_if_needed(only_on(node_id), node_id)))
                 actor = ask_head(
                     lambda: made.remote(
                         *in_fragments(packed(self._group, self._idle_s)),

@@ -29,7 +29,6 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.exceptions import RuntimeEnvSetupError
 from ray.runtime_env import RuntimeEnvConfig
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import finite_s
@@ -38,7 +37,7 @@ from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout, UnsupportedEnvironment
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, wait_for_all
+from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, only_on, wait_for_all
 from raft_actors.network.head import ask_head, slices
 from raft_actors.network.priority import with_priority_if_needed
 
@@ -159,8 +158,7 @@ def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: 
 
 
 def _submit(packages: Sequence[Package], node_id: str, options: Mapping[str, Any]) -> Any:
-    there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
-    task = _missing_here.options(scheduling_strategy=there, **options)
+    task = _missing_here.options(**only_on(node_id), **options)
     return ask_head(lambda: task.remote([package.name for package in packages], __version__))
 
 

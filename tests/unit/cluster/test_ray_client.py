@@ -46,7 +46,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
             delete_from_head=lambda key: cluster.keys.pop(key, None),
         ),
         "_call_pickled": Mock(options=lambda **_: Mock(remote=cluster.submit)),
-        "NodeAffinitySchedulingStrategy": Mock(),
+        "only_on": Mock(return_value={}),
         "environment_for_keeper": Mock(return_value=({}, [])),
         "wait_for_all": cluster.wait,
     }.items():
