@@ -175,7 +175,6 @@ BANS = (
         allowed_in=(
             "raft_actors/_exports.py",
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
-            "raft_actors/cluster/shipping/packages.py",  # a task asks whether its node has our package
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "raft_actors/simulation/tasks/variables.py",  # the module that a task of the user imports
             "kv/cli/command_list.py",  # a command needs no other command's module

@@ -114,41 +114,37 @@ def _requirement(name: str) -> str | None:
 def _version_check() -> Callable[[str], bool]:
     """Returns a nested function, because such a function is pickled by value, and so runs without raft-actors."""
 
-    def is_too_old(name: str) -> bool:
-        """Whether this process has a version of this dependency that members cannot use."""
+    def is_usable(name: str) -> bool:
+        """Whether the calling process has this package in a version that members can use. Does not import it."""
+        if (spec := importlib.util.find_spec(name)) is None:
+            return False
+        if name == OURS:  # only this very release will do
+            if OURS in sys.modules:
+                return bool(sys.modules[OURS].__version__ == __version__)
+            version_file = Path(spec.origin or "").parent / "_version.py"
+            return version_file.is_file() and f'"{__version__}"' in version_file.read_text("utf-8")
         from importlib import metadata  # noqa: PLC0415 - a slow import, which a node with the right release is spared
 
         if oldest := {**DEPENDENCIES, **FOR_BUCKETS}.get(name):
             with suppress(metadata.PackageNotFoundError):
-                return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) < oldest
-        return False
+                return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) >= oldest
+        return True
 
-    return is_too_old
+    return is_usable
 
 
-is_too_old: Final = _version_check()
+is_usable: Final = _version_check()
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def _missing_here(names: list[str], version: str) -> list[str]:
+def _missing_here(names: list[str]) -> list[str]:
     """Runs on a node, and returns the names that it lacks in a usable version.
 
     Ray sends this function by value, together with the constants that it uses. It must not refer to any other
-    function or class of raft-actors than `is_too_old`, because the node may lack the package.
+    function or class of raft-actors than `is_usable`, because the node may lack the package.
     """
-
-    def is_usable(name: str) -> bool:
-        if (spec := importlib.util.find_spec(name)) is None:
-            return False
-        if RELEASE_PREFIX in (spec.origin or ""):  # an earlier task has added it to this worker alone
-            return False
-        if name == OURS:
-            with suppress(ImportError):
-                return bool(importlib.import_module(f"{OURS}._version").__version__ == version)
-            return False
-        return not is_too_old(name)
-
-    return [name for name in names if not is_usable(name)]
+    # A package from a release's folder does not count: an earlier task has added it to this worker alone.
+    return [name for name in names if not is_usable(name) or RELEASE_PREFIX in repr(importlib.util.find_spec(name))]
 
 
 def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
@@ -159,7 +155,7 @@ def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: 
 
 def _submit(packages: Sequence[Package], node_id: str, options: Mapping[str, Any]) -> Any:
     task = _missing_here.options(**only_on(node_id), **options)
-    return ask_head(lambda: task.remote([package.name for package in packages], __version__))
+    return ask_head(lambda: task.remote([package.name for package in packages]))
 
 
 def all_nodes_have(packages: Sequence[Package], node_ids: Sequence[str], timeout_s: float) -> bool:

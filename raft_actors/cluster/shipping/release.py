@@ -4,7 +4,7 @@ For example, a store runs 1.1.0, and next week's workers have an image with 1.1.
 an *installer*, which unpacks the files of 1.1.0 and puts them on `sys.path`. Durable actors do the same.
 
 The nested functions below are pickled by value. They must not refer to any function or class of raft-actors, except
-`is_too_old`, which travels in the same way.
+`is_usable`, which travels in the same way.
 
 The process that creates the actors calls `upload`, which stores one zip file on the head. Each actor then gets an
 `installer`, which calls an `unpacker` only if the actor's process lacks something.
@@ -26,8 +26,7 @@ from pathlib import Path
 
 import ray
 
-from raft_actors._version import __version__
-from raft_actors.cluster.shipping.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, is_too_old, packages_of
+from raft_actors.cluster.shipping.packages import DEPENDENCIES, OURS, RELEASE_PREFIX, is_usable, packages_of
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import connection
 
@@ -100,23 +99,18 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
     def has_ours() -> bool:
         """Whether this process can do without the uploaded raft-actors. May unload another release's modules."""
         is_actor = ray.get_runtime_context().get_actor_id() is not None
-        if OURS in sys.modules:
-            may_unload = is_actor and (owns_process or f"{OURS}.kv" not in sys.modules)
-            if not may_unload or sys.modules[OURS].__version__ == __version__:
-                return True
+        if not is_actor or (f"{OURS}.kv" in sys.modules and not owns_process):
+            return importlib.util.find_spec(OURS) is not None
+        if not is_usable(OURS):  # the store would reject an actor of another release
             for name in [name for name in sys.modules.copy() if name.partition(".")[0] == OURS]:
                 del sys.modules[name]
-        if (spec := importlib.util.find_spec(OURS)) is None or spec.origin is None:
-            return False
-        if is_actor:  # the store would reject an actor of another release
-            with suppress(OSError):
-                return f'"{__version__}"' in Path(spec.origin).with_name("_version.py").read_text("utf-8")
-        return True
+        return is_usable(OURS)
 
     def install() -> None:
-        missing = [name for name in DEPENDENCIES if importlib.util.find_spec(name) is None]
-        if not has_ours():
-            missing += [OURS, *filter(is_too_old, DEPENDENCIES)]
+        if has_ours():
+            missing = [name for name in DEPENDENCIES if importlib.util.find_spec(name) is None]
+        else:
+            missing = [OURS, *(name for name in DEPENDENCIES if not is_usable(name))]
         sys.path[:0] = [os.fspath(unpack() / name) for name in missing]
 
     return install

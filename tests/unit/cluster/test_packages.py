@@ -141,9 +141,22 @@ class TestOtherTasks:
 
 class TestTheTaskOnANode:
     def test_another_version_is_as_bad_as_none(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        assert missing_here(["raft_actors", "xxhash", "no_such_module"], __version__) == ["no_such_module"]
+        assert missing_here(["raft_actors", "xxhash", "no_such_module"]) == ["no_such_module"]
         monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
-        assert missing_here(["raft_actors", "xxhash"], "0.0.1") == ["raft_actors", "xxhash"]
+        monkeypatch.setattr("raft_actors.__version__", "0.0.1")
+        assert missing_here(["raft_actors", "xxhash"]) == ["raft_actors", "xxhash"]
+
+    @pytest.mark.parametrize(("version", "missing"), [(__version__, []), ("0.0.1", ["raft_actors"])])
+    def test_a_release_is_judged_without_importing_it(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, missing: list[str]
+    ) -> None:
+        (tmp_path / "raft_actors").mkdir()
+        (tmp_path / "raft_actors" / "__init__.py").write_text("raise AssertionError")
+        (tmp_path / "raft_actors" / "_version.py").write_text(f'__version__ = "{version}"')
+        monkeypatch.syspath_prepend(tmp_path)
+        with patch.dict(sys.modules):
+            del sys.modules["raft_actors"]
+            assert missing_here(["raft_actors"]) == missing
 
     def test_what_an_earlier_task_has_unpacked_for_its_worker_is_still_missing(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -159,7 +172,7 @@ class TestTheTaskOnANode:
         monkeypatch.setattr("ray.get_runtime_context", lambda: context)
         monkeypatch.syspath_prepend(release.unpacker(release._upload.__wrapped__(None))() / "sent")
         assert importlib.util.find_spec("sent") is not None
-        assert missing_here(["sent", "xxhash"], __version__) == ["sent"]
+        assert missing_here(["sent", "xxhash"]) == ["sent"]
 
 
 def test_the_task_and_the_installer_load_without_our_package(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,7 +181,7 @@ def test_the_task_and_the_installer_load_without_our_package(monkeypatch: pytest
     monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
     with patch.dict(sys.modules, {name: None for name in sys.modules if name.partition(".")[0] == "raft_actors"}):
         task, _ = cloudpickle.loads(pickled)
-        assert task(["msgpack", "xxhash"], __version__) == ["xxhash"]
+        assert task(["msgpack", "xxhash"]) == ["xxhash"]
 
 
 def test_the_packages_are_ours_its_pinned_dependencies_and_those_of_the_machines_classes(
