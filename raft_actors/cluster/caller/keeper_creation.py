@@ -20,6 +20,7 @@ from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
 from raft_actors.cluster.members.actors import (
     from_fragments,
+    launch,
     packed,
 )
 from raft_actors.cluster.nodes import preferably_on_the_head, prepare_probes, usable_node_ids
@@ -38,7 +39,6 @@ from raft_actors.network.actors import (
     create_or_find,
     find_actor,
     get,
-    in_fragments,
     inherited_environment,
 )
 from raft_actors.network.names import keeper_name
@@ -128,12 +128,8 @@ def _created(
     actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
     actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
     actor_options = with_priority_if_needed(actor_options)
-    keeper, was_made = create_or_find(
-        keeper_name(group),
-        lambda: RAY_KEEPER.options(**actor_options).remote(
-            *in_fragments(options), install=release.installer(release_key, owns_process=True)
-        ),
-    )
+    made = RAY_KEEPER.options(**actor_options)
+    keeper, was_made = create_or_find(keeper_name(group), lambda: launch(made, release_key, options))
     return keeper, was_made, sent if was_made else []
 
 

@@ -15,11 +15,8 @@ from typing import Any, Final, NamedTuple
 
 import ray
 
-from raft_actors.cluster.members.actors import from_fragments, packed
-from raft_actors.cluster.shipping import release
-from raft_actors.cluster.shipping.packages import with_packages
-from raft_actors.network.actors import begin, in_fragments, only_on
-from raft_actors.network.head import ask_head
+from raft_actors.cluster.members.actors import from_fragments, launch, packed
+from raft_actors.network.actors import begin, only_on
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.relay.actor import Relay
 
@@ -52,14 +49,8 @@ class Relays:
         with self._lock:
             self._forget_ended()
             if node_id not in self._by_node:
-                made = RELAY.options(**with_packages(with_priority_if_needed(only_on(node_id), node_id)))
-                actor = ask_head(
-                    lambda: made.remote(
-                        *in_fragments(packed(self._group, self._idle_s)),
-                        install=release.installer(self._release_key, owns_process=True),
-                    ),
-                    once=True,
-                )
+                made = RELAY.options(**with_priority_if_needed(only_on(node_id), node_id))
+                actor = launch(made, self._release_key, packed(self._group, self._idle_s))
                 self._by_node[node_id] = _Running(actor, actor.run.remote())
             begin(self._by_node[node_id].actor, "serve", server)
 

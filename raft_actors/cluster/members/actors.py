@@ -48,7 +48,6 @@ from raft_actors.cluster.nodes import (
 )
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.cluster.shipping import release
-from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import REPEATS_MIN, last_line
 from raft_actors.config import MIB, ArchiveOptions
@@ -123,6 +122,12 @@ def from_fragments(actor_class: type[Any], name: str | None = None) -> type[Any]
     # Ray prefixes an actor's log lines with its repr only if the proxy defines one. The loaded class overrides it.
     own = {"__init__": __init__, "__repr__": lambda self: type(self).__name__}
     return type(title, (), public | own)
+
+
+def launch(proxy_class: Any, release_key: str, arguments: bytes) -> Any:
+    """Creates an actor of a `from_fragments` class, which runs this release on any node. `arguments` are `packed`."""
+    install = release.installer(release_key, owns_process=True)
+    return ask_head(lambda: proxy_class.remote(*in_fragments(arguments), install=install), once=True)
 
 
 def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -459,7 +464,7 @@ class Actors:
             pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
-            actor_options = {**with_packages(with_priority_if_needed(server_actor_options(server))), **pin}
+            actor_options = {**with_priority_if_needed(server_actor_options(server)), **pin}
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
             pair.server = _created(
                 self._application, actor_options, options.release_key, group, member_id, options.machine, limits
@@ -522,10 +527,5 @@ def _end_all(actors: dict[Any, ActorState]) -> None:
 def _created(actor_class: Any, options: dict[str, Any], release_key: str, *arguments: Any) -> Any:
     """Creates the actor, or finds it if a previous keeper has just created it."""
     made = actor_class.options(**options)
-    actor, _ = create_or_find(
-        options["name"],
-        lambda: made.remote(
-            *in_fragments(packed(*arguments)), install=release.installer(release_key, owns_process=True)
-        ),
-    )
+    actor, _ = create_or_find(options["name"], lambda: launch(made, release_key, packed(*arguments)))
     return actor
