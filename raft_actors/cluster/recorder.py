@@ -39,6 +39,7 @@ from raft_actors.cluster.nodes import pin_here
 from raft_actors.cluster.phases import RUN_RECORDED
 from raft_actors.cluster.recording.open_run import find_open_run, forget_open_run, note_open_run, recording_problem
 from raft_actors.cluster.recording.record_dir import make_run_directory
+from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.cluster.shipping.job_environment import call_outside_job
 from raft_actors.cluster.shipping.packages import supply, with_packages
 from raft_actors.common.failures import last_line
@@ -401,21 +402,15 @@ def recorder_options(group: str) -> dict[str, Any]:
     return detached(recorder_name(group), max_restarts=0) | {"max_concurrency": 4}  # a restart would begin another run
 
 
-def start_recorder(
-    group: str,
-    began: str,
-    members: int,
-    record_dir: str,
-    config: dict[str, Any],
-    deadline: Deadline,
-    bytes_max: int = RECORD_BYTES_MAX,
-    reveals_values: bool = False,
-) -> None:
+def start_recorder(options: GroupOptions, began: str, deadline: Deadline) -> None:
     """Starts the recorder on this driver's node, where the user will look for the run, and waits until it is recording.
 
     `began` is the result of `start_group`, and `deadline` is that of the whole start. Raises `StartTimeout`, and
     `RecorderUnreachable` if the recorder fails.
     """
+    # The functions below must not refer to `options`: a helper process may be unable to unpickle the user's class.
+    group, record_dir, config = options.group, options.record_dir, options.config.to_dict()
+    arguments = group, began, options.members, record_dir, config, options.record_bytes_max, options.record_values
     too_slow = StartTimeout(
         f"store {group!r} is running, but Ray has not started its recorder within {deadline.timeout_s:.0f} s: repeat "
         "the start, which waits for the recorder again"
@@ -440,12 +435,9 @@ def start_recorder(
         supply([node_id], deadline.left_s)  # the driver may run in another environment than its node's workers
         if deadline.has_passed:  # the node may not have said which packages it lacks
             raise too_slow
-        options = with_packages(with_priority_if_needed(recorder_options(group)))
-        actor_class = ray.remote(RunRecorder).options(**options, **pin)
-        actor, _ = create_or_find(
-            recorder_name(group),
-            lambda: actor_class.remote(group, began, members, record_dir, config, bytes_max, reveals_values),
-        )
+        actor_options = with_packages(with_priority_if_needed(recorder_options(group)))
+        actor_class = ray.remote(RunRecorder).options(**actor_options, **pin)
+        actor, _ = create_or_find(recorder_name(group), lambda: actor_class.remote(*arguments))
         wait_for(actor, deadline)
 
     if (running := find_actor(recorder_name(group))) is not None:
