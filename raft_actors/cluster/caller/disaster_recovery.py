@@ -38,6 +38,7 @@ from raft_actors.network.actors import require_ray
 from raft_actors.network.names import check_group, shell_command
 from raft_actors.peer.membership import Membership
 from raft_actors.peer.status import PeerRow
+from raft_actors.storage.inspection import inspect_directory
 
 QUORUM_TIMEOUT_S: Final = 3.0
 """Seconds to wait for the group to show that it has a leader. Longer than an election takes."""
@@ -256,7 +257,7 @@ def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
                 archive=each.archive,
             )
         )
-    contents = contents_of(idle, group, Deadline(USE_DEFAULT, INSPECT_TIMEOUT_S))
+    contents = contents_of(idle, group, Deadline(USE_DEFAULT, INSPECT_TIMEOUT_S), inspect_directory)
     for (node, each), holds in zip(idle, contents, strict=True):
         if isinstance(holds, str):
             holdings.append(Holding(member=each.member_id, node=node.address, archive=each.archive, problem=holds))

@@ -35,7 +35,6 @@ from raft_actors.cluster.nodes import (
     group_resource,
     live_nodes,
     quarantine_on,
-    settings_in,
     survey,
 )
 from raft_actors.cluster.settings.annotations import BadDisk
@@ -43,7 +42,7 @@ from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.process import end_process
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head
-from raft_actors.storage.inspection import Holds, inspect_with
+from raft_actors.storage.inspection import Holds, inspect_directory, inspect_with, read_settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,13 +129,13 @@ class Nodes:
         is for a check which a start can do without, and which is not worth reading a large state twice."""
         deadline = Deadline(PROBE_TIMEOUT_S) if stall_s is None else Deadline(USE_DEFAULT, stall_s)
         options = self._options
-        if options.uses_files:
-            return contents_of(held, options.group, deadline)
-        read = partial(inspect_with, options.open_storage, options.config.segment_bytes)
-        return contents_of(held, options.group, deadline, read)
+        with_own_storage = partial(inspect_with, options.open_storage, options.config.segment_bytes)
+        return contents_of(held, options.group, deadline, inspect_directory if options.uses_files else with_own_storage)
 
     def read_settings(self, held: Sequence[Held]) -> list[bytes]:
-        return settings_in(held, self._options.group, PROBE_TIMEOUT_S)
+        """Returns the settings of the genesis in each of these directories that has one and could be read in time."""
+        found = contents_of(held, self._options.group, Deadline(PROBE_TIMEOUT_S), read_settings)
+        return [each for each in found if isinstance(each, bytes)]
 
     def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
         return quarantine_on(node, self._options.group, found, permanently=permanently)
