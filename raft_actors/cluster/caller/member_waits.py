@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, GroupLeader, outcome_unknown_if
@@ -31,6 +32,8 @@ Progress = Callable[[str], None]
 """Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
 DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
 """
+_without_repeats: Final = lru_cache(maxsize=1)
+"""Wraps a `Progress`, so that it does not receive the same line twice in a row."""
 
 
 def wait_for_voter(
@@ -38,7 +41,7 @@ def wait_for_voter(
 ) -> None:
     """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
     request."""
-    reported = ""
+    report = _without_repeats(report)
     work = MemberWork(leader.group, member_id)
     while True:
         with outcome_unknown_if(True):
@@ -51,14 +54,12 @@ def wait_for_voter(
             note_change()
             problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
         sentence = _note_progress(member, work, deadline, problem)
-        if sentence != reported:
-            report(sentence)
-        reported = sentence
+        report(sentence)
         time.sleep(FILL_POLL_S)
         if deadline.has_passed:
             raise MembershipError(
                 f"member {member_id} of store {leader.group!r} is not a voter yet, and the timeout has passed "
-                f"({reported}): the store continues to add it; follow the progress with "
+                f"({sentence}): the store continues to add it; follow the progress with "
                 f"{shell_command(leader.group, 'member list')}",
                 outcome="unknown",
                 retryable=True,
@@ -67,7 +68,7 @@ def wait_for_voter(
 
 def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, new: MemberId | None = None) -> None:
     """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
-    reported = ""
+    report = _without_repeats(report)
     work = MemberWork(leader.group, new)
     readiness = Readiness(leader.group)
     with outcome_unknown_if(True):
@@ -84,10 +85,7 @@ def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, 
         if (why := readiness.why_not(member.member_id, commit_index, deadline)) is None:
             ready.add(member.directory_id)
             continue
-        sentence = f"waiting for member {member.member_id}: {work.poll(deadline) or why}"
-        if sentence != reported:
-            report(sentence)
-        reported = sentence
+        report(f"waiting for member {member.member_id}: {work.poll(deadline) or why}")
         if (is_failing := why.startswith(KEEPS_FAILING)) or deadline.has_passed:
             advice = _FIX_SERVER if is_failing else "to keep waiting, call `wait_for_all`, not `add` or `replace`"
             raise MembershipError(
@@ -101,7 +99,7 @@ def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, 
 
 def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report: Progress) -> None:
     """Waits until the voters are on `spread` machines, and no member is moving."""
-    reported = ""
+    report = _without_repeats(report)
     work: dict[MemberId, MemberWork] = {}
     readiness = Readiness(leader.group)
     while True:
@@ -118,9 +116,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
             # The keeper promotes the member only once it is ready.
             if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline)):
                 sentence += f"; {why}"
-        if sentence != reported:
-            report(sentence)
-        reported = sentence
+        report(sentence)
         time.sleep(FILL_POLL_S)
         if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
             advice = (
@@ -129,7 +125,7 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
                 else f"the store continues to move them; see {shell_command(leader.group, 'member list')}"
             )
             raise MembershipError(
-                f"the members of store {leader.group!r} are not on {spread} machines yet ({reported}): {advice}",
+                f"the members of store {leader.group!r} are not on {spread} machines yet ({sentence}): {advice}",
                 outcome="unknown",
                 retryable=not is_failing,
             )
