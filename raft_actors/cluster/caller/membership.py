@@ -79,7 +79,7 @@ class MemberRow:
 
 
 def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
-    """Makes a method respect its `timeout_s` even if Ray's head node does not answer."""
+    """Checks a method's arguments, and makes it respect its `timeout_s` even if Ray's head node does not answer."""
     default_s = inspect.signature(method).parameters["timeout_s"].default
 
     @wraps(method)
@@ -87,7 +87,7 @@ def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
         with head_timeout(total_limit_s(cast("float | UseDefault | None", options.get("timeout_s", default_s)))):
             return method(*arguments, **options)
 
-    return bounded
+    return checked(timeout_s=TIME_LIMIT)(bounded)
 
 
 class Members:
@@ -112,7 +112,6 @@ class Members:
         """Not a field, because a stored pickle of this class has only `_group`."""
         return GroupLeader(self._group)
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def list(self, *, timeout_s: float | None = TIMEOUT_S) -> list[MemberRow]:
         """Returns one row for each slot of the store, as confirmed by the leader.
@@ -126,7 +125,6 @@ class Members:
         view = self._leader.view(Deadline(timeout_s))
         return [_row(view, member) for member in view.members]
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def add(
         self,
@@ -181,7 +179,6 @@ class Members:
         self._fill(MemberId(wanted[0]), node, deadline, on_progress)
         return wanted[0]
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def wait_for_all(
         self, *, timeout_s: float | UseDefault | None = USE_DEFAULT, on_progress: Progress | None = None
@@ -212,7 +209,6 @@ class Members:
         with printed_progress(self._group, on_progress, "", lambda: "the members are ready") as report:
             wait_for_servers(self._leader, deadline, report)
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def rebalance(
         self, *, timeout_s: float | UseDefault | None = USE_DEFAULT, on_progress: Progress | None = None
@@ -247,7 +243,6 @@ class Members:
             wait_for_servers(self._leader, deadline, report)
         return spread
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def remove(self, member_id: int, *, timeout_s: float | None = TIMEOUT_S) -> None:
         """Removes a member. Its actors are stopped, and its data stays on disk.
@@ -268,7 +263,6 @@ class Members:
         while member.member_id in members_with_actors(self._group) and not deadline.has_passed:
             time.sleep(POLL_S)
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def promote(self, member_id: int, *, timeout_s: float | None = TIMEOUT_S) -> None:
         """Promotes a learner to a voter now. The keeper does this automatically once the learner has caught up.
@@ -298,7 +292,6 @@ class Members:
 
         self._leader.change(change, deadline)
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def replace(
         self,
@@ -350,7 +343,6 @@ class Members:
             )
         self._fill(member.member_id, node, deadline, on_progress)
 
-    @checked(timeout_s=TIME_LIMIT)
     @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float | None = TIMEOUT_S) -> int:
         """Transfers leadership (dissertation §3.10). First waits for a member whose server is still loading the state.
