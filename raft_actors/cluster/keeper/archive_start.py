@@ -668,7 +668,7 @@ class ArchiveStart:
             ref = self._restorers.begin_probe(node, members_nodes[0], self._options)
             self._checks[node.node_id] = ref, now_s
         ref, began_s = self._checks[node.node_id]
-        if not self._restorers.wait_for_probe(ref, ASK_S) and now_s < began_s + probing.PROBE_S:
+        if not self._restorers.wait(ref, ASK_S) and now_s < began_s + probing.PROBE_S:
             raise Undecided(f"node {node.address} is checking its access to {self._uri}")
         del self._checks[node.node_id]
         return probing.why_unfit(node, self._restorers.probe_failure(ref))

@@ -9,7 +9,7 @@ until it can fetch the `result`. The simulation replaces this class (ports.py).
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import ray
 
@@ -19,11 +19,8 @@ from raft_actors.cluster.restore.ports import RestorerPorts
 from raft_actors.cluster.restore.restorer import RayRestorer
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.errors import BucketError
-from raft_actors.network.actors import answer_of, begin, wait_for_all
+from raft_actors.network.actors import ANSWERED_S, answer_of, begin
 from raft_actors.network.head import ask_head
-
-FETCH_S: Final = 0.1
-"""Seconds to fetch the result of a probe that has ended."""
 
 
 class Restorers:
@@ -59,11 +56,7 @@ class Restorers:
         assert options.archive is not None, "only a store's own archive is probed"
         return probing.begin_check(node, witness, options.archive, options.group)
 
-    def wait_for_probe(self, call: Any, timeout_s: float) -> bool:
-        """Like `wait`, but raises `HeadUnreachable`."""
-        return bool(wait_for_all([call], timeout_s))
-
     def probe_failure(self, call: Any) -> BucketError | None:
         """Returns None if the probe has passed, or has given no answer."""
-        failure: BucketError | None = answer_of(call, FETCH_S)
+        failure: BucketError | None = answer_of(call, ANSWERED_S)
         return failure

@@ -42,7 +42,7 @@ UNOBSERVED: Final = _calls(
     actors="are_complete crashed server_failures state",
     nodes="live draining own_id is_pending",
     records="read_rollbacks",  # answers a caller; no check reads this record
-    restorers="about_this_cluster wait result wait_for_probe probe_failure",
+    restorers="about_this_cluster wait result probe_failure",
 )
 """The other calls that change nothing."""
 EXIT: Final = "nodes.leave"

@@ -417,8 +417,6 @@ class SimulatedRestorers(_Port):
         block_on(partial(asyncio.wait, [call], timeout=timeout_s))
         return call.done()
 
-    wait_for_probe = wait
-
     def result(self, call: asyncio.Future[Any]) -> Any:
         if isinstance(result := call.result(), RayError):
             raise result

@@ -417,12 +417,12 @@ def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, m
 def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site) -> None:
     begun: list[str] = []
     site.begin_probe = lambda *_: begun.append("probe")
-    site.wait_for_probe = lambda *_: False
+    site.wait = lambda *_: False
     start = InProcess(site, site.options(), "keeper")
     for _ in range(2):
         with pytest.raises(Undecided, match="checking its access"):
             start.why_unfit(NODES[1], NODES[:1])
-    site.wait_for_probe = lambda *_: True
+    site.wait = lambda *_: True
     site.probe_failure = lambda *_: BucketForbidden("no", node=probing.name_of(NODES[1]))
     assert (start.why_unfit(NODES[1], NODES[:1]), begun) == ("no", ["probe"])
 
