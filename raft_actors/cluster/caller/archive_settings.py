@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from raft_actors.cluster.caller.leader import GroupLeader
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.members.actors import ask_membership, peers_of, peers_were_made_with
 from raft_actors.cluster.settings.annotations import Annotations
@@ -22,7 +23,6 @@ from raft_actors.config import ArchiveSettings
 from raft_actors.core.events import ChangeRequested
 from raft_actors.errors import StartTimeout, Superseded
 from raft_actors.network.actors import ask
-from raft_actors.network.head import note_change
 from raft_actors.network.names import peer_name, shell_command
 from raft_actors.peer.membership import Membership
 
@@ -79,9 +79,7 @@ def _request(group: str, view: Membership, settings: ArchiveSettings) -> None:
     """Asks the leader to commit these settings. The leader rejects the request if the configuration has changed since
     `view`. The next view shows the outcome."""
     change = replace(Annotations.decode(view.annotations), archive=settings).as_change()
-    question = partial(ChangeRequested, made_for=view.index, change=change)
-    note_change()
-    ask(peer_name(group, view.leader), "ask", question, ASK_TIMEOUT_S, timeout_s=ASK_TIMEOUT_S)
+    GroupLeader(group).ask(view, partial(ChangeRequested, made_for=view.index, change=change))
 
 
 def _repeats_the_start(group: str, view: Membership, given: Mapping[str, Any]) -> bool:

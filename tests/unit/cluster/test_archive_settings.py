@@ -47,6 +47,7 @@ def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     monkeypatch.setattr(archive_settings, "peers_were_made_with", lambda *_: leader)
     monkeypatch.setattr(archive_settings, "ask_membership", leader.view)
     monkeypatch.setattr(archive_settings, "ask", leader.ask)
+    monkeypatch.setattr("raft_actors.cluster.caller.leader.ask", leader.ask)
     return leader
 
 
