@@ -16,14 +16,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raft_actors.cluster.keeper.plan import runs_on
 from raft_actors.cluster.members.descriptions import Descriptions
 from raft_actors.cluster.settings.annotations import Annotations, DiskRepairs
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId
 from raft_actors.peer.disk_faults import DiskFault
-from raft_actors.peer.membership import Membership, MemberView
-from raft_actors.peer.status import PeerDescription, PeerState
+from raft_actors.peer.membership import Membership
+from raft_actors.peer.status import PeerDescription
 
 if TYPE_CHECKING:
     from raft_actors.cluster.members.actors import Actors
@@ -92,7 +93,9 @@ class Suspects:
                 if directory_id in self._since_before:
                     confirmed[member.member_id] = self._since[directory_id]
         described = ((member, descriptions.get(member.member_id)) for member in voters)
-        healthy = [member for member, each in described if _runs(member, each) and fault_of(each) is None]
+        healthy = [
+            member for member, each in described if runs_on(member.directory_id, each) and fault_of(each) is None
+        ]
         needed = majority(max(len(voters), view.size))
         if not confirmed or len(healthy) < needed:
             return DueDisks()
@@ -102,8 +105,3 @@ class Suspects:
         is_renewed = self._actors.renew_snapshot(view.leader, since)  # the leader also appends an entry, if need be
         have_written = sum(view.commit_index - (member.lag or 0) > since for member in healthy)
         return DueDisks(due=frozenset(confirmed if is_renewed and have_written >= needed else ()))
-
-
-def _runs(member: MemberView, description: PeerDescription | None) -> bool:
-    is_own = description is not None and description["directory_id"] == member.directory_id
-    return is_own and description is not None and description["state"] == PeerState.RUNNING.value

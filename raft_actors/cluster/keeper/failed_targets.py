@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from raft_actors.cluster.keeper.plan import runs_on
 from raft_actors.cluster.members.actors import Actors
 from raft_actors.cluster.members.descriptions import Descriptions
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import Membership
-from raft_actors.peer.status import PeerState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +52,7 @@ class FailedTargets:
             peer, directory_id = descriptions.get(member.member_id), member.directory_id
             if member.member_id not in targets or member.member_id in ready or member.voter or peer is None:
                 continue
-            is_running = peer["state"] == PeerState.RUNNING.value and peer["directory_id"] == directory_id
-            if is_running and directory_id is not None and directory_id not in self._asked:
+            if runs_on(directory_id, peer) and directory_id is not None and directory_id not in self._asked:
                 self._asked.add(directory_id)
                 waiting[member.member_id] = directory_id, peer
         for member_id, error in self._actors.server_failures(waiting).items() if waiting else ():

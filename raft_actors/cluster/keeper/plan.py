@@ -129,9 +129,7 @@ def _in_most_slots(records: Collection[bytes], descriptions: Descriptions) -> by
         configuration = newest_configuration(of_cluster)
         for member in () if configuration is None else configuration.voters():
             slots.add(member.member_id)
-            each = of_cluster.get(member.member_id)
-            if each is not None and each["directory_id"] == member.directory_id:
-                running[record] += each["state"] == PeerState.RUNNING.value
+            running[record] += runs_on(member.directory_id, of_cluster.get(member.member_id))
     ((record, count),) = running.most_common(1)
     return record if count >= majority(len(slots)) else None
 
@@ -274,6 +272,13 @@ def is_stray(member: Member, description: PeerDescription | None) -> bool:
     return description is not None and description["directory_id"] not in (None, member.directory_id)
 
 
+def runs_on(directory_id: DirectoryId | None, description: PeerDescription | None) -> bool:
+    """Whether the peer has answered that it is running, and on this directory."""
+    if description is None:
+        return False
+    return description["directory_id"] == directory_id and description["state"] == PeerState.RUNNING.value
+
+
 def is_empty(description: PeerDescription | None) -> bool:
     """Whether the peer has answered that its directory holds no genesis and no log."""
     return description is not None and description["state"] == PeerState.UNINITIALISED.value
@@ -301,13 +306,8 @@ def leaves(
     }
     going = [member_id for member_id, each in sorted(answered.items()) if each["node_id"] in draining]
     voters = () if configuration is None else configuration.voters()
-    running = [
-        member
-        for member in voters
-        if member.member_id in answered.keys() - set(going)
-        and answered[member.member_id]["directory_id"] == member.directory_id
-        and answered[member.member_id]["state"] == PeerState.RUNNING.value
-    ]
+    staying = (member for member in voters if member.member_id not in going)
+    running = [member for member in staying if runs_on(member.directory_id, answered.get(member.member_id))]
     running.sort(key=lambda member: answered[member.member_id]["server_index"] is None)  # those with a server first
     successors = [member.directory_id for member in running]
     voter_ids = {member.member_id for member in voters}
