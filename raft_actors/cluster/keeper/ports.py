@@ -8,6 +8,7 @@ tests/simulation/cluster connects them to a simulated Ray, which can crash the k
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -28,13 +29,12 @@ from raft_actors.cluster.nodes import (
     NodeReport,
     Preflight,
     RayNode,
-    begin_quarantine,
     contents_of,
     draining_nodes,
     excluding,
     group_resource,
     live_nodes,
-    quarantine_on,
+    run_on,
     survey,
 )
 from raft_actors.cluster.settings.annotations import BadDisk
@@ -42,7 +42,14 @@ from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.process import end_process
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head
-from raft_actors.storage.inspection import Holds, inspect_directory, inspect_with, read_settings
+from raft_actors.storage.inspection import (
+    Holds,
+    inspect_directory,
+    inspect_with,
+    member_path,
+    quarantine,
+    read_settings,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,10 +145,31 @@ class Nodes:
         return [each for each in found if isinstance(each, bytes)]
 
     def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
-        return quarantine_on(node, self._options.group, found, permanently=permanently)
+        """Quarantines a directory (storage/inspection.py). Returns its new path, or None if it was replaced meanwhile.
+
+        Raises `RayError` if the node does not answer in time.
+        """
+        task = run_on(node, _quarantine, self._options.group, found, permanently, once=True)
+        new_path: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
+        return new_path
 
     def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
-        begin_quarantine(node, self._options.data_dir, self._options.group, disk.member_id, disk.directory_id)
+        """Quarantines a removed member's directory permanently. Does not wait, because the node's disk may hang."""
+        run_on(node, _quarantine_if_possible, self._options.data_dir, self._options.group, disk, once=True)
+
+
+@TASK
+def _quarantine(group: str, found: FoundDirectory, permanently: bool) -> str | None:
+    return quarantine(
+        found.path, group=group, member_id=found.member_id, directory_id=found.directory_id, permanently=permanently
+    )
+
+
+@TASK
+def _quarantine_if_possible(data_dir: str | None, group: str, disk: BadDisk) -> None:
+    with suppress(OSError):  # the directory stays in place, and is quarantined when a new member needs its path
+        path = member_path(data_dir, group, disk.member_id)
+        quarantine(path, group=group, member_id=disk.member_id, directory_id=disk.directory_id, permanently=True)
 
 
 @TASK

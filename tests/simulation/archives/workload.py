@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 from raft_actors.cluster import nodes
+from raft_actors.cluster.keeper import ports as keeper_ports
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.storage.files import Files
@@ -72,7 +73,7 @@ class RealWorkload:
         return nodes._read_all(GROUP, [found], read_settings)[found.path]
 
     def quarantine(self, machine: Machine, found: FoundDirectory, permanently: bool) -> str | None:
-        return nodes._quarantine._function(GROUP, found, permanently)
+        return keeper_ports._quarantine._function(GROUP, found, permanently)
 
     def new_restorer(self, machine: Machine, options: GroupOptions) -> ObservedRestorer:
         return ObservedRestorer(options, self._cluster, machine)
