@@ -3,10 +3,11 @@
 packages.py says which packages these are, and whether a process has a usable version (`is_usable`). Who adds a missing
 package depends on whose process it is:
 
-- An actor has its process to itself, so it can replace the node's release. It does so each time it starts, from one
-  file on Ray's head (release.py). A runtime environment could not, because it is fixed when the actor is created.
-- A task shares its worker with the user's tasks, whose modules it must not replace. So Ray has to give it another
-  worker, and only a runtime environment does that (packages.py). It is also the only way to run pip.
+- A keeper, member, relay or durable actor has its own process, and adds them at each start, from one file on Ray's head
+  (release.py). A runtime environment could not: it is fixed at the actor's creation, and a node's image may change.
+- A task shares its worker with the user's tasks, whose modules it must not replace. Only a runtime environment gives it
+  another worker (packages.py). That environment also brings what the file lacks: the user's packages, the client of a
+  cloud's bucket, and pip's builds for the node's platform.
 
 job_environment.py keeps the runtime environment of the caller's job out of both.
 """

@@ -143,8 +143,9 @@ def _missing_here(names: list[str]) -> list[str]:
     Ray sends this function by value, together with the constants that it uses. It must not refer to any other
     function or class of raft-actors than `is_usable`, because the node may lack the package.
     """
-    # A package from a release's folder does not count: an earlier task has added it to this worker alone.
-    return [name for name in names if not is_usable(name) or RELEASE_PREFIX in repr(importlib.util.find_spec(name))]
+    # What an earlier task has unpacked does not count, because only this worker has it.
+    origins = {name: spec.origin or "" for name in names if (spec := importlib.util.find_spec(name))}
+    return [name for name in names if not is_usable(name) or RELEASE_PREFIX in origins[name]]
 
 
 def _inspect(packages: Sequence[Package], node_ids: Iterable[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
