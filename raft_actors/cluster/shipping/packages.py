@@ -13,7 +13,6 @@ process adds its files to the tasks and actors that it creates from then on (`su
 from __future__ import annotations
 
 import importlib.metadata
-import importlib.util
 import logging
 import math
 import re
@@ -23,6 +22,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -91,7 +91,7 @@ def packages_of(*objects: object, for_buckets: bool) -> list[Package]:
 def _path_of(name: str) -> str | None:
     """Returns None if this process lacks the package, or if Ray cannot send it because it is not in one place."""
     try:
-        spec = importlib.util.find_spec(name)
+        spec = find_spec(name)
     except ValueError:  # a module that was created at run time
         return None
     if spec is None:
@@ -116,12 +116,14 @@ def _version_check() -> Callable[[str], bool]:
 
     def is_usable(name: str) -> bool:
         """Whether the calling process has this package in a version that members can use. Does not import it."""
-        if (spec := importlib.util.find_spec(name)) is None:
+        if (spec := find_spec(name)) is None:
             return False
         if name == OURS:  # only this very release will do
+            if spec.origin is None:  # a mere folder of this name
+                return False
             if OURS in sys.modules:
                 return bool(sys.modules[OURS].__version__ == __version__)
-            version_file = Path(spec.origin or "").parent / "_version.py"
+            version_file = Path(spec.origin).with_name("_version.py")
             return version_file.is_file() and f'"{__version__}"' in version_file.read_text("utf-8")
         from importlib import metadata  # noqa: PLC0415 - a slow import, which a node with the right release is spared
 
@@ -144,7 +146,7 @@ def _missing_here(names: list[str]) -> list[str]:
     function or class of raft-actors than `is_usable`, because the node may lack the package.
     """
     # What an earlier task has unpacked does not count, because only this worker has it.
-    origins = {name: spec.origin or "" for name in names if (spec := importlib.util.find_spec(name))}
+    origins = {name: spec.origin or "" for name in names if (spec := find_spec(name))}
     return [name for name in names if not is_usable(name) or RELEASE_PREFIX in origins[name]]
 
 

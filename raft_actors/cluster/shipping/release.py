@@ -100,7 +100,7 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
         """Whether this process can do without the uploaded raft-actors. May unload another release's modules."""
         is_actor = ray.get_runtime_context().get_actor_id() is not None
         if not is_actor or (f"{OURS}.kv" in sys.modules and not owns_process):
-            return importlib.util.find_spec(OURS) is not None
+            return (spec := importlib.util.find_spec(OURS)) is not None and spec.origin is not None
         if not is_usable(OURS):  # the store would reject an actor of another release
             for name in [name for name in sys.modules.copy() if name.partition(".")[0] == OURS]:
                 del sys.modules[name]
