@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import cache, lru_cache
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import ray
 import ray.util
@@ -416,8 +416,8 @@ def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
     return future
 
 
-class Wire(Protocol):
-    """The transport of a process's outgoing calls, where faults can be injected. The methods here inject none."""
+class Wire:
+    """The transport of a process's outgoing calls. It passes them straight to Ray; a subclass injects faults."""
 
     def send(
         self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended, dropped: Dropped = ignore_drop
@@ -452,8 +452,4 @@ class Wire(Protocol):
         """Stop sending. The `ended` callbacks of calls in flight may never run."""
 
 
-class _Direct(Wire):
-    """The wire that passes calls straight to Ray."""
-
-
-DIRECT: Final[Wire] = _Direct()
+DIRECT: Final = Wire()

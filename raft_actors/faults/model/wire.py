@@ -53,6 +53,7 @@ from raft_actors.network.actors import (
     ACTOR_ENDED,
     Begin,
     Ended,
+    Wire,
     connection,
     find_actor,
     head_timeout,
@@ -91,7 +92,7 @@ class _Call:
     """Whether the call has ended for its caller, with an answer or as lost."""
 
 
-class FaultyWire:
+class FaultyWire(Wire):
     """A `Wire` that applies the fault rules to one node's calls. Thread-safe."""
 
     def __init__(self, node: Node, rng: Random) -> None:
