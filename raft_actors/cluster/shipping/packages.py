@@ -181,8 +181,7 @@ def _all_complete(refs: Mapping[str, Any], timeout_s: float) -> bool:
     limit = TimeLimit(timeout_s)
     if all(answer_of(ref, limit.left_s) == [] for ref in refs.values()):
         return True
-    for ref in refs.values():
-        ray.cancel(ref)
+    _answers_or_cancel(refs, 0)  # Ray 2.61 can abort a process that cancels a task just after its result has arrived
     return False
 
 
