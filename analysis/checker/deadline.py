@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Final, TypeVar
+
+from raft_actors.common.clock import TimeLimit
 
 T = TypeVar("T")
 
@@ -14,19 +15,12 @@ class OutOfTime(Exception):
     """The check's time is over. verdict.py turns this exception into the verdict UNKNOWN."""
 
 
-class CheckDeadline:
-    """A moment that is `budget_s` seconds from now. Loops check it for each item, and array code between its steps."""
-
-    def __init__(self, budget_s: float) -> None:
-        self._end_s = time.monotonic() + budget_s
-
-    @property
-    def left_s(self) -> float:
-        return self._end_s - time.monotonic()
+class CheckDeadline(TimeLimit):
+    """Loops check this deadline for each item, and array code between its steps."""
 
     def check(self) -> None:
         """Raises `OutOfTime` if the deadline has passed."""
-        if time.monotonic() >= self._end_s:
+        if self._now_s() >= self.at_s:  # `has_passed`, without a further call for each item
             raise OutOfTime
 
     def watch(self, items: Iterable[T]) -> Iterator[T]:

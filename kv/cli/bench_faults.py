@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors import analysis, faults, kv
 from raft_actors.analysis import wording
+from raft_actors.common.clock import TimeLimit
 from raft_actors.config import RaftConfig
 from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS
 from raft_actors.faults.random_lists import Entry, draw_series
@@ -344,9 +345,9 @@ class Chaos:
 
     def _play(self, listed: Sequence[Entry], backend: Backend, checks: Sequence[Callable[[], None]]) -> None:
         backend.inject._play_random(listed)
-        began_s = backend.now_s()
+        limit = TimeLimit(self.seconds, backend.now_s)
         try:
-            while (left_s := round(began_s + self.seconds - backend.now_s(), 3)) > 0:
+            while (left_s := round(limit.left_s, 3)) > 0:
                 backend.say(f"Playing {wording.counted(len(listed), 'random fault')}: {left_s:.0f} s are left.")
                 backend.sleep(min(PROGRESS_S, left_s))
                 for check_load in checks:
@@ -403,9 +404,9 @@ def _failure_of_check(experiment: Experiment, inject: faults.Faults) -> str | No
 
 def wait_until_whole(backend: Backend, members: int) -> None:
     """Waits until all members follow one leader, and have caught up. Raises `NotInTime` after `STALL_S`."""
-    deadline_s = backend.now_s() + STALL_S
+    limit = TimeLimit(STALL_S, backend.now_s)
     status = backend.status()
-    while backend.now_s() < deadline_s:
+    while not limit.has_passed:
         committed = max((member.commit_index or 0 for member in status.members), default=0)
         backend.sleep(POLL_S)
         status = backend.status()

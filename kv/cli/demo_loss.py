@@ -11,6 +11,7 @@ import ray
 from raft_actors.cluster.caller.lifecycle import members_of
 from raft_actors.cluster.caller.shutdown import POLL_S, end_keeper
 from raft_actors.cluster.nodes import live_nodes
+from raft_actors.common.clock import TimeLimit
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
 from raft_actors.network.actors import find_actor
@@ -29,9 +30,9 @@ def lose(name: str, data_dir: str) -> None:
     actors = [find_actor(naming(name, member)) for member in members_of(name) for naming in (peer_name, server_name)]
     for actor in filter(None, actors):
         ray.kill(actor)
-    deadline_s = time.monotonic() + STALL_S
+    limit = TimeLimit(STALL_S)
     while members_of(name):
-        if time.monotonic() > deadline_s:
+        if limit.has_passed:
             raise NotInTime(f"Ray has not ended the killed members within {STALL_S:.0f} s")
         time.sleep(POLL_S)
     shutil.rmtree(os.path.dirname(member_path(data_dir, name, MemberId(0))))

@@ -33,6 +33,7 @@ from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.cluster.phases import RUN_RECORDED
+from raft_actors.common.clock import TimeLimit
 from raft_actors.faults.control import Faults
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported
@@ -278,8 +279,8 @@ def _work_through_faults(
     with StatusPoller(name) as poller, view.live or nullcontext():
 
         def show_for(duration_s: float, or_until: Callable[[kv.types.Status], bool] = lambda _: False) -> None:
-            until_s = time.monotonic() + duration_s
-            while time.monotonic() < until_s and not or_until(poller.latest):
+            limit = TimeLimit(duration_s)
+            while not limit.has_passed and not or_until(poller.latest):
                 view.show(poller.latest)
                 time.sleep(POLL_S)
 

@@ -31,6 +31,7 @@ from raft_actors import faults, kv
 from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Op, Outcome, Written
 from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.cluster.phases import STARTED
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
@@ -94,12 +95,12 @@ def start_store(name: str, *, members: int, data_dir: str, **options: Any) -> No
 
 def connect_injector(name: str) -> faults.Faults:
     """Like `faults.connect`, but gives an overloaded machine `STALL_S` to start the injector and its agents."""
-    deadline_s = time.monotonic() + STALL_S
+    limit = TimeLimit(STALL_S)
     while True:
         try:
             return faults.connect(name, timeout_s=STALL_S)
         except faults.FaultFailed:
-            if time.monotonic() > deadline_s:
+            if limit.has_passed:
                 raise
             time.sleep(1.0)
 

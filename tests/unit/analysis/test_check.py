@@ -18,11 +18,12 @@ from click.testing import CliRunner, Result
 
 from raft_actors import analysis
 from raft_actors.analysis import __main__ as command_line
-from raft_actors.analysis.checker import by_version, call_table, deadline, history, index, verifier
+from raft_actors.analysis.checker import by_version, call_table, history, index, verifier
 from raft_actors.analysis.checker import search as linearizability
 from raft_actors.analysis.checker import verdict as check
 from raft_actors.analysis.checker.history import Call
 from raft_actors.analysis.checker.search import Judgement, Spent, Verdict
+from raft_actors.common import clock
 from raft_actors.recording.fingerprints import Fingerprint
 from raft_actors.recording.schema import OPS, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
@@ -79,7 +80,7 @@ def spent_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
         return Verdict(key=history[0].key, judgement=Judgement.UNKNOWN, call_count=1, steps=0, spent=Spent.TIME)
 
     monkeypatch.setattr(check, "judge_key", search)
-    monkeypatch.setattr(deadline, "time", SimpleNamespace(monotonic=lambda: sum(spent_s)))
+    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: sum(spent_s)))
     return spent_s
 
 
@@ -365,7 +366,7 @@ class TestVerdicts:
             return original(*arguments)
 
         monkeypatch.setattr(module, step, slow)
-        monkeypatch.setattr(deadline, "time", SimpleNamespace(monotonic=lambda: sum(spent_s)))
+        monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: sum(spent_s)))
         verdict = analysis.check_run(run, time_budget_s=5)
         assert (verdict.judgement, sum(spent_s)) == (Judgement.UNKNOWN, 5)
         assert verdict.reasons == ("the time ran out before a checker reached a verdict: give it more time",)
