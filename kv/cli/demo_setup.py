@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple
 
 import ray
 from ray.exceptions import RayError
@@ -32,6 +32,7 @@ from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Op, Outcom
 from raft_actors.analysis.checker.search import Judgement, judge
 from raft_actors.cluster.phases import STARTED
 from raft_actors.common.clock import TimeLimit
+from raft_actors.common.process import repeating
 from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.demo_steps import STALL_S, NotInTime
@@ -155,60 +156,48 @@ def _words_of(root: Path, path: str) -> list[tuple[str, int]]:
 POLL_S: Final = 0.2
 
 
-class StatusPoller:
-    """Polls a store's status on a separate thread, because a call to a dead member may take seconds."""
+class StatusPoller(ExitStack):
+    """Polls a store's status until the end of a `with` block. It has a thread, because a call to a dead member may take
+    seconds."""
 
     def __init__(self, name: str) -> None:
         """Reads the status once before it returns. Raises `UnknownStore`."""
+        super().__init__()
         self._name = name
         self._latest = kv.status(name)
         self._failure: Exception | None = None
-        """The exception that ended the polling thread."""
+        """The first exception of a poll."""
         self._changed = threading.Condition()
         """Notified after each change of `_latest` or `_failure`."""
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"watch-{name}", daemon=True)
-        self._thread.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
+        self.enter_context(repeating(self._poll, every_s=POLL_S, thread_name=f"watch-{name}"))
 
     @property
     def latest(self) -> kv.types.Status:
-        """The newest status. Raises the polling thread's exception, if it failed."""
+        """The newest status. Raises the exception of a poll, if one has failed."""
         if self._failure is not None:
             raise self._failure
         return self._latest
 
     def wait_for(self, is_so: Callable[[kv.types.Status], bool], what: str, timeout_s: float) -> kv.types.Status:
         """Returns the latest status once it satisfies `is_so`. Raises `NotInTime`, naming `what`, on timeout."""
-        deadline_s = time.monotonic() + timeout_s
         with self._changed:
-            while not is_so(self.latest):
-                if not self._changed.wait(deadline_s - time.monotonic()):
-                    states = "; ".join(
-                        f"member {each.id} {each.state}, {each.role or 'no role'} in term {each.term}"
-                        for each in self.latest.members
-                    )
-                    raise NotInTime(f"waited in vain for {what} ({states})")
-            return self.latest
+            if self._changed.wait_for(lambda: is_so(self.latest), timeout_s):
+                return self.latest
+        states = "; ".join(
+            f"member {each.id} {each.state}, {each.role or 'no role'} in term {each.term}"
+            for each in self.latest.members
+        )
+        raise NotInTime(f"waited in vain for {what} ({states})")
 
-    def _run(self) -> None:
-        while not self._stop.wait(POLL_S):
-            try:
-                latest = kv.status(self._name)
-            except Exception as failure:  # raised by `latest`
-                with self._changed:
-                    self._failure = failure
-                    self._changed.notify_all()
-                return
-            with self._changed:
-                self._latest = latest
-                self._changed.notify_all()
+    def _poll(self) -> None:
+        latest = self._latest
+        try:
+            latest = kv.status(self._name)
+        except Exception as failure:  # raised by `latest`
+            self._failure = self._failure or failure
+        with self._changed:
+            self._latest = latest
+            self._changed.notify_all()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

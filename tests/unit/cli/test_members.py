@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import threading
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, Mock
+
 import pytest
 
 from raft_actors import MemberRow, kv
 from raft_actors.cluster.caller.status import MemberStatus
-from raft_actors.kv.cli.demo_setup import Killed
+from raft_actors.kv.cli import demo_setup
+from raft_actors.kv.cli.demo_setup import Killed, StatusPoller
+from raft_actors.kv.cli.demo_steps import NotInTime
 
 pytestmark = pytest.mark.quick
 
@@ -21,6 +27,22 @@ def test_a_leader_is_replaced_when_a_later_term_has_one() -> None:
     assert not killed.is_replaced(led_by(1, term=4))  # Ray has not noticed yet
     assert not killed.is_replaced(led_by(1, term=5, role="follower"))
     assert killed.is_replaced(led_by(1, term=5))
+
+
+def test_a_wait_for_a_status_ends_with_that_status_its_timeout_or_a_failed_poll(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(demo_setup, "POLL_S", 0.001)
+    monkeypatch.setattr(kv, "status", status := Mock(return_value=led_by(1, term=4)))
+    with StatusPoller("s") as poller:
+        with pytest.raises(NotInTime, match=r"in vain for member 2 \(member 1 running, leader in term 4\)"):
+            poller.wait_for(lambda found: found.leader == 2, "member 2", 0.0)
+        status.return_value = led_by(2, term=5)
+        assert poller.wait_for(lambda found: found.leader == 2, "member 2", 60) is status.return_value
+        status.side_effect = chain([OSError("one poll")], repeat(DEFAULT))
+        with pytest.raises(OSError, match="one poll"):
+            poller.wait_for(lambda _: False, "nothing", 60)
+    assert "watch-s" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_a_members_row_has_the_column_is_without_an_underscore() -> None:
