@@ -5,13 +5,14 @@ A membership change reports its progress on stderr, then prints the resulting me
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raft_actors import kv
-from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.core.configuration import majority
 from raft_actors.kv.cli.options import (
     Commands,
@@ -74,9 +75,8 @@ def add(common: Common, member_id: int | None, node: str | None) -> None:
     If it is interrupted, the change continues; follow it
     with `raft-kv member list`.
     """
-    from raft_actors.cluster.caller.membership import Members
-
-    added = _change(common, _with_progress(Members.add), member_id, USE_DEFAULT, node=node)
+    with _changing(common) as members, showing_progress() as on_progress:
+        added = members.add(member_id, node=node, timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress)
     say(f"Added member {added} to store {common.name!r} as a voter.")
 
 
@@ -89,9 +89,8 @@ def remove(common: Common, member_id: int) -> None:
     ID is the member's id from `raft-kv member list`. The member's processes are stopped. Its data directory stays on
     its node, and you may delete it.
     """
-    from raft_actors.cluster.caller.membership import TIMEOUT_S, Members
-
-    _change(common, Members.remove, member_id, TIMEOUT_S)
+    with _changing(common) as members:
+        members.remove(member_id, timeout_s=_timeout_s(common))
     say(f"Removed member {member_id} from store {common.name!r}. Its data was left on its node.")
 
 
@@ -104,9 +103,8 @@ def promote(common: Common, member_id: int) -> None:
     ID is the id of a learner (a member that does not vote yet) from `raft-kv member list`. The learner must have caught
     up with the leader. This command is rarely needed, because such learners are promoted automatically.
     """
-    from raft_actors.cluster.caller.membership import TIMEOUT_S, Members
-
-    _change(common, Members.promote, member_id, TIMEOUT_S)
+    with _changing(common) as members:
+        members.promote(member_id, timeout_s=_timeout_s(common))
     say(f"Promoted member {member_id} of store {common.name!r} to a voter.")
 
 
@@ -129,9 +127,8 @@ def replace(common: Common, member_id: int, node: str | None) -> None:
     Example:
       raft-kv member replace 2 --node 10.0.0.7
     """
-    from raft_actors.cluster.caller.membership import Members
-
-    _change(common, _with_progress(Members.replace), member_id, USE_DEFAULT, node=node)
+    with _changing(common) as members, showing_progress() as on_progress:
+        members.replace(member_id, node=node, timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress)
     say(f"Replaced member {member_id} of store {common.name!r}. It is a voter again, with a new data directory.")
 
 
@@ -167,10 +164,8 @@ def move_leader(common: Common, member_id: int | None) -> None:
     ID is the member that becomes the leader, by default the follower with the most complete log. Use this before you
     take the leader's node down for maintenance.
     """
-    from raft_actors.cluster.caller.membership import TIMEOUT_S
-
     with common.connected():
-        leader = kv.membership(common.name).move_leader(member_id, timeout_s=common.timeout or TIMEOUT_S)
+        leader = kv.membership(common.name).move_leader(member_id, timeout_s=_timeout_s(common))
     say(f"Member {leader} is now the leader of store {common.name!r}.")
 
 
@@ -180,38 +175,27 @@ def losses(voters: int) -> str:
     return f"Voters: {voters}. The store can tolerate the loss of {voters - majority(voters) or 'none'} of them.{hint}"
 
 
-def _with_progress(change: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps a method of `Members` that takes `on_progress`, so that its progress is shown while it runs."""
+def _timeout_s(common: Common) -> float:
+    """Returns the seconds for a request that only the leader has to answer: --timeout, or else its default."""
+    from raft_actors.cluster.caller.membership import TIMEOUT_S
 
-    def shown(*arguments: Any, **options: Any) -> Any:
-        with showing_progress() as on_progress:
-            return change(*arguments, **options, on_progress=on_progress)
-
-    return shown
+    return common.timeout or TIMEOUT_S
 
 
-def _change(
-    common: Common,
-    change: Callable[..., Any],
-    member_id: int | None,
-    timeout_s: float | UseDefault,
-    **options: Any,
-) -> Any:
-    """Makes a membership change and prints the resulting members. The user's --timeout overrides `timeout_s`."""
+@contextmanager
+def _changing(common: Common) -> Iterator[Members]:
+    """Yields the store's members to a block that changes them, and then prints the resulting members."""
     with common.connected():
         members = kv.membership(common.name)
-        result = change(members, member_id, timeout_s=common.timeout or timeout_s, **options)
+        yield members
         rows = _rows(common, members)
     common.show(rows, MEMBER_COLUMNS)
     say(losses(sum(row["is"] == "voter" for row in rows)))
-    return result
 
 
 def _rows(common: Common, members: Members) -> list[dict[str, Any]]:
     """Returns the leader's list of members, merged with each member's own status."""
-    from raft_actors.cluster.caller.membership import TIMEOUT_S
-
     known = {
         own.id: {"node": own.node, "state": own.state, "error": own.error} for own in kv.status(common.name).members
     }
-    return [{**each.row(), **known.get(each.id, {})} for each in members.list(timeout_s=common.timeout or TIMEOUT_S)]
+    return [{**each.row(), **known.get(each.id, {})} for each in members.list(timeout_s=_timeout_s(common))]
