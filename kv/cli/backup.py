@@ -9,9 +9,8 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -328,32 +327,21 @@ def _wait_for_members(common: Common) -> None:
 
 def _restore(common: Common, path: str, arguments: dict[str, Any]) -> int:
     """Restores the store from the backup at `path`, and returns the size of its state in bytes."""
+    done_bytes = total_bytes = 0
+
+    def advance(more_bytes: int) -> None:
+        nonlocal done_bytes
+        done_bytes += more_bytes
+        on_progress(f"restoring from the backup: {done_bytes / MIB:.1f} of {total_bytes / MIB:.1f} MiB")
+
+    def verified(state_bytes: int) -> None:
+        nonlocal done_bytes, total_bytes
+        done_bytes, total_bytes = 0, state_bytes
+        advance(0)
+
     with showing_progress() as on_progress, unlogged(STARTED):
-        transfer = _Transfer(on_progress)
         on_progress("verifying the backup")
         kv.admin.restore_snapshot(
-            path,
-            common.name,
-            **arguments,
-            verified=partial(transfer.begin, "restoring from the backup"),
-            progress=transfer.advance,
-            on_progress=on_progress,
+            path, common.name, **arguments, verified=verified, progress=advance, on_progress=on_progress
         ).close()
-    return transfer.total_bytes
-
-
-class _Transfer:
-    """Turns the byte counts of a restore into progress reports."""
-
-    def __init__(self, on_progress: Callable[[str], None]) -> None:
-        self._on_progress = on_progress
-        self._phase, self._done_bytes = "", 0
-        self.total_bytes = 0
-
-    def begin(self, phase: str, total_bytes: int) -> None:
-        self._phase, self._done_bytes, self.total_bytes = phase, 0, total_bytes
-        self.advance(0)
-
-    def advance(self, more_bytes: int) -> None:
-        self._done_bytes += more_bytes
-        self._on_progress(f"{self._phase}: {self._done_bytes / MIB:.1f} of {self.total_bytes / MIB:.1f} MiB")
+    return total_bytes
