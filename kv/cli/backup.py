@@ -28,6 +28,7 @@ from raft_actors.kv.cli.options import (
     Commands,
     Common,
     command_options,
+    confirm,
     say,
     stdin,
     storage_option,
@@ -271,11 +272,10 @@ def recover(common: Common, member: int | None, from_archive: bool, yes: bool, *
 
 def _recover_from_archive(common: Common, yes: bool) -> None:
     if not yes:
-        question = (
+        confirm(
             f"Writes since the last upload to the archive will be lost permanently. Stop store {common.name!r} and "
             "restore it from its archive?"
         )
-        click.confirm(question, abort=True, err=True)
     with showing_progress() as on_progress:
         kv.admin.recover_from_archive(
             common.name, start_timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress
@@ -292,11 +292,9 @@ def _recover_from_member(common: Common, member: int, yes: bool, options: Mappin
     for risk in plan.risks():
         say(f"- {risk}")
     if not yes:
-        click.confirm(
+        confirm(
             f"The other members will never be able to rejoin. Rebuild store {common.name!r} from the data of member "
-            f"{member}?",
-            abort=True,
-            err=True,
+            f"{member}?"
         )
     with showing_progress() as on_progress:
         kv.admin.recover(
