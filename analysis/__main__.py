@@ -21,7 +21,7 @@ from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT, Question, Questions, preserve_exit_code
-from raft_actors.analysis.terminal import echo, escaping_errors, printable
+from raft_actors.analysis.terminal import echo, escaping_errors, printable, progress_bar
 from raft_actors.common import checks
 from raft_actors.common.checks import TIME_LIMIT
 from raft_actors.common.command_line import LocalPath, Number
@@ -352,12 +352,7 @@ def _load_and_check(
     """Loads and checks the run, with a progress bar on stderr. Returns the run and its verdict."""
     try:
         run = analysis.load_run(path)
-        with click.progressbar(length=1, label="checking keys", file=sys.stderr) as bar:
-
-            def show(done: int, of: int) -> None:
-                bar.length = of
-                bar.update(done - bar.pos)
-
+        with progress_bar("checking keys") as show:
             return run, analysis.check_run(
                 run, time_budget_s=time_budget_s, memory_budget_mb=memory_budget_mb, progress=show
             )

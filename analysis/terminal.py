@@ -1,4 +1,4 @@
-"""Keeps foreign text from controlling a terminal. `raft-kv` and `raft-analysis` share this.
+"""Keeps foreign text from controlling a terminal, and shows progress there. `raft-kv` and `raft-analysis` share this.
 
 For example, a key may hold an escape sequence that clears the screen, or a newline and a forged verdict. `printable`
 shows such characters as Python writes them in a string.
@@ -6,9 +6,10 @@ shows such characters as Python writes them in a string.
 
 from __future__ import annotations
 
+import sys
 import traceback
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import click
@@ -26,6 +27,18 @@ def echo(*lines: object, err: bool = False) -> None:
 
 def print_traceback(failure: BaseException) -> None:
     echo(*"".join(traceback.format_exception(failure)).rstrip("\n").split("\n"), err=True)
+
+
+@contextmanager
+def progress_bar(label: str) -> Iterator[Callable[[int, int], None]]:
+    """Shows a bar on stderr during the block. Yields a function that takes the amount that is done, and the total."""
+    with click.progressbar(length=1, label=label, file=sys.stderr) as bar:
+
+        def show(done: int, total: int) -> None:
+            bar.length = total
+            bar.update(done - bar.pos)
+
+        yield show
 
 
 @contextmanager

@@ -5,9 +5,7 @@ The *archive* is the data that a store uploads to its --storage-path. The comman
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -15,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raft_actors import kv
+from raft_actors.analysis.terminal import progress_bar
 from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
 
 if TYPE_CHECKING:
@@ -81,16 +80,8 @@ def verify(common: Common, **where: Any) -> None:
     nothing, and exits with 1 if an object is damaged or missing. STORAGE_PATH is the --storage-path that the store was
     started with, and --name selects the store.
     """
-    with ExitStack() as stack:
-        bar: Any = None
-
-        def advance(read_bytes: int, total_bytes: int) -> None:
-            nonlocal bar
-            if bar is None:
-                bar = stack.enter_context(click.progressbar(length=total_bytes, label="verifying", file=sys.stderr))
-            bar.update(read_bytes - bar.pos)
-
-        report = kv.admin.verify_archive(common.name, **where, progress=advance)
+    with progress_bar("verifying") as show:
+        report = kv.admin.verify_archive(common.name, **where, progress=show)
     _show_points(common, report)
     if report.flaws:
         raise click.ClickException(f"The archive at {report.uri} is damaged. {_restore_forecast(report)}")
