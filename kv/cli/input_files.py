@@ -72,7 +72,7 @@ class InputItem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileLayout:
-    """The caller's description of a file. All but the first two fields are for CSV."""
+    """The caller's description of a file, from the options of `raft-kv load`. All but the first two are for CSV."""
 
     input_format: str | None
     """None if unknown; then the file must be a dump or a JSON array. A dump overrides this field."""
@@ -82,8 +82,8 @@ class FileLayout:
     """None: the one of `DELIMITERS` under which the header has the columns. Without a header, a comma."""
     columns: tuple[str, str] | None = None
     """The header's names for the columns of keys and values. None: `COLUMNS`, in upper or lower case."""
-    first_is_data: bool = False
-    skipped_count: int = 0
+    no_header: bool = False
+    skip_lines: int = 0
     """Lines to ignore at the top."""
     blanks: str | None = None
     """One of `BLANKS`. None: a key or value with such blanks is rejected."""
@@ -217,12 +217,12 @@ class _Lines:
 def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the default, 128 KiB, is less than a store's largest value
     padding = f'{BLANK}"{layout.delimiter or DELIMITERS}'  # a spreadsheet writes an empty row as its delimiters
-    first = next((line for line in islice(lines, layout.skipped_count, None) if line.strip(padding)), "")
-    if layout.first_is_data or not first:
+    first = next((line for line in islice(lines, layout.skip_lines, None) if line.strip(padding)), "")
+    if layout.no_header or not first:
         delimiter = layout.delimiter or _comma_unless_in_doubt(first)
         description = f"CSV, separated by {_shown(delimiter)}; the first line is data"
         lines.rewind()
-        return description, _csv_pairs(lines, layout, delimiter, None, layout.skipped_count)
+        return description, _csv_pairs(lines, layout, delimiter, None, layout.skip_lines)
     delimiter, names = _header(first, lines, layout)
     description = f"CSV, separated by {_shown(delimiter)}"
     if others := [name for name in names if name not in ("", *(layout.columns or COLUMNS))]:
@@ -284,12 +284,12 @@ def _header(line: str, lines: _Lines, layout: FileLayout) -> tuple[str, list[str
     )
 
 
-def _records(lines: _Lines, layout: FileLayout, delimiter: str, skipped_count: int) -> Iterator[tuple[list[str], str]]:
+def _records(lines: _Lines, layout: FileLayout, delimiter: str, skip_lines: int) -> Iterator[tuple[list[str], str]]:
     """Yields the fields and the raw text of each record that is not empty."""
     consumed: list[str] = []  # the raw lines of the current record
 
     def remembered() -> Iterator[str]:
-        for line in islice(lines, skipped_count, None):
+        for line in islice(lines, skip_lines, None):
             consumed.append(line)
             lines.place = f"{lines.file_name}:{lines.number + 1 - len(consumed)}"  # a quoted field may span lines
             yield line
@@ -301,12 +301,10 @@ def _records(lines: _Lines, layout: FileLayout, delimiter: str, skipped_count: i
             yield fields, raw
 
 
-def _csv_pairs(
-    lines: _Lines, layout: FileLayout, delimiter: str, header: list[str] | None, skipped_count: int
-) -> Pairs:
+def _csv_pairs(lines: _Lines, layout: FileLayout, delimiter: str, header: list[str] | None, skip_lines: int) -> Pairs:
     names = header or list(COLUMNS)
     key_column, value_column = map(names.index, layout.columns or COLUMNS)
-    for fields, raw in _records(lines, layout, delimiter, skipped_count):
+    for fields, raw in _records(lines, layout, delimiter, skip_lines):
         if len(fields) != len(names):
             advice = (
                 "put double quotes around a field that contains the delimiter, with no blank before them"

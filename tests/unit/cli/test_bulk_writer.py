@@ -88,7 +88,7 @@ def items(*keys: str, size_bytes: int = 10) -> Iterator[InputItem]:
 
 
 def read(data: bytes, file_name: str) -> InputFile:
-    return InputFile(io.BytesIO(data), FileLayout(input_format="csv", first_is_data=True), file_name)
+    return InputFile(io.BytesIO(data), FileLayout(input_format="csv", no_header=True), file_name)
 
 
 def load(store: Any, source: Iterable[InputItem]) -> int:

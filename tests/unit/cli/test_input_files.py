@@ -80,7 +80,7 @@ class TestFormats:
     )
     def test_a_bad_line_is_named(self, input_format: str, text: str | bytes, line: int, why: str) -> None:
         with pytest.raises(BadLine, match=why) as bad:
-            pairs(text, input_format, first_is_data=not str(text).startswith("key"))
+            pairs(text, input_format, no_header=not str(text).startswith("key"))
         assert str(bad.value).startswith(f"in:{line}: ")
 
     def test_a_line_without_end_is_not_read_into_memory(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,7 +92,7 @@ class TestFormats:
     @pytest.mark.parametrize(("input_format", "line"), [("csv", "a,1\n"), ("jsonl", '{"key": "a", "value": 1}\n')])
     def test_lines_are_streamed(self, input_format: str, line: str) -> None:
         source = io.BytesIO(line.encode() * 100_000)
-        reading = InputFile(source, FileLayout(input_format=input_format, first_is_data=True), "in")
+        reading = InputFile(source, FileLayout(input_format=input_format, no_header=True), "in")
         assert next(iter(reading)).key == "a"
         assert source.tell() < 100_000
 
@@ -135,7 +135,7 @@ class TestFilesAsPeopleSaveThem:
         text = f"{above}value,key\n3,apple\n4,café\n"
         with pytest.raises(BadLine, match=f"^in:1: .*pass --skip-lines {count}$"):
             read(text, "csv")
-        assert pairs(text, "csv", skipped_count=count) == FRUIT
+        assert pairs(text, "csv", skip_lines=count) == FRUIT
 
 
 class TestBlanksAroundACsvField:
@@ -151,16 +151,16 @@ class TestBlanksAroundACsvField:
     )
     def test_the_caller_has_to_choose(self, text: str, stripped: tuple[str, str], kept: tuple[str, str]) -> None:
         with pytest.raises(BadLine, match="pass --blanks strip, or --blanks keep"):
-            pairs(text, "csv", first_is_data=True, delimiter=",")
-        assert pairs(text, "csv", first_is_data=True, delimiter=",", blanks="strip") == [stripped]
-        assert pairs(text, "csv", first_is_data=True, delimiter=",", blanks="keep") == [kept]
+            pairs(text, "csv", no_header=True, delimiter=",")
+        assert pairs(text, "csv", no_header=True, delimiter=",", blanks="strip") == [stripped]
+        assert pairs(text, "csv", no_header=True, delimiter=",", blanks="keep") == [kept]
 
     def test_blanks_within_quotes_or_in_other_columns_need_no_choice(self) -> None:
         assert pairs('note,key,value\n x ," a""","\tb "\n', "csv") == [(' a"', "\tb ")]
 
     def test_quotes_that_would_stay_or_shift_the_columns_are_rejected(self) -> None:
         with pytest.raises(BadLine, match="a tab before a quoted field"):
-            pairs('k1,\t"hello"\n', "csv", first_is_data=True, delimiter=",", blanks="strip")
+            pairs('k1,\t"hello"\n', "csv", no_header=True, delimiter=",", blanks="strip")
         with pytest.raises(BadLine, match="with no blank before them"):
             pairs('key, "a,b",value\nk, "x,y",v\n', "csv")
 
@@ -212,16 +212,16 @@ class TestCsvHeaderAndDelimiter:
 
     def test_the_first_line_is_data_if_the_caller_says_so(self) -> None:
         for text, first in (("id,name\na,1\n", ("id", "name")), ("key,value\na,1\n", ("key", "value"))):
-            assert pairs(text, "csv", first_is_data=True) == [first, ("a", "1")]
+            assert pairs(text, "csv", no_header=True) == [first, ("a", "1")]
 
     @pytest.mark.parametrize("text", ["price;1,5\n", "key;value\n", "\n\na;1\n", "a|b,1\nc,2\n", "a,b\t1\n"])
     def test_without_a_header_another_delimiter_in_the_first_line_needs_a_choice(self, text: str) -> None:
         with pytest.raises(BadLine, match=r"^in:\d: .*pass --delimiter '?.+, or --delimiter ','$"):
-            read(text, "csv", first_is_data=True)
+            read(text, "csv", no_header=True)
 
     def test_the_caller_decides_the_delimiter(self) -> None:
-        assert pairs("price;1,5\n", "csv", first_is_data=True, delimiter=";") == [("price", "1,5")]
-        assert pairs("price;1,5\n", "csv", first_is_data=True, delimiter=",") == [("price;1", "5")]
+        assert pairs("price;1,5\n", "csv", no_header=True, delimiter=";") == [("price", "1,5")]
+        assert pairs("price;1,5\n", "csv", no_header=True, delimiter=",") == [("price;1", "5")]
         assert pairs("key:value\na:1\n", "csv", delimiter=":") == [("a", "1")]
 
     def test_another_delimiter_in_a_later_line_is_data(self) -> None:
