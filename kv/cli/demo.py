@@ -83,7 +83,7 @@ def demo(context: click.Context, /, address: str | None, **options: Any) -> None
     """
     from raft_actors.kv.cli.demo_run import run_demo
 
-    address = address or context.find_root().params.get("address")
+    address = address or context.ensure_object(dict).get("address")
     try:
         require_supported_system()  # fail before the first step
     except UnsupportedEnvironment as error:

@@ -20,11 +20,7 @@ from raft_actors._version import __version__
 from raft_actors.analysis.exit_codes import Questions
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.command_list import SECTIONS, ListedCommands
-from raft_actors.kv.cli.options import (
-    Common,
-    first_line,
-    root_options,
-)
+from raft_actors.kv.cli.options import Common, first_line, global_options
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.network.names import shell_command, with_group
 
@@ -76,8 +72,8 @@ class _Program(Questions, _Commands):
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(__version__, prog_name="raft-kv")
-@root_options
-def cli(**_: Any) -> None:
+@global_options
+def cli() -> None:
     """Run and use a replicated key-value store on a Ray cluster.
 
     Start Ray with `ray start --head`, then a store with `raft-kv start`. Run `raft-kv COMMAND --help` for details on a
