@@ -10,7 +10,6 @@ from raft_actors.analysis.exit_codes import Question
 from raft_actors.common.checks import DAY_S, number
 from raft_actors.common.command_line import FOLDER, Number
 from raft_actors.common.system import require_supported_system
-from raft_actors.errors import UnsupportedEnvironment
 
 
 @click.command("demo", cls=Question)
@@ -84,8 +83,5 @@ def demo(context: click.Context, /, address: str | None, **options: Any) -> None
     from raft_actors.kv.cli.demo_run import run_demo
 
     address = address or context.ensure_object(dict).get("address")
-    try:
-        require_supported_system()  # fail before the first step
-    except UnsupportedEnvironment as error:
-        raise click.ClickException(str(error)) from error
+    require_supported_system()  # fail before the first step
     context.exit(run_demo(address, **options))
