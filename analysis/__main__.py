@@ -24,7 +24,7 @@ from raft_actors.analysis.exit_codes import OF_JUDGEMENT, Question, Questions, p
 from raft_actors.analysis.terminal import echo, escaping_errors, printable, progress_bar
 from raft_actors.common import checks
 from raft_actors.common.checks import TIME_LIMIT
-from raft_actors.common.command_line import LocalPath, Number
+from raft_actors.common.command_line import LocalPath, Seconds
 from raft_actors.errors import RunError
 from raft_actors.recording.files import replacing
 
@@ -40,15 +40,14 @@ HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "comple
 """The entries of the run's metadata that `summary` shows first."""
 SIMULATED_HEADLINE: Final = ("name", "cluster_size", "simulated", "seed", "complete")
 RUN: Final = click.argument("run", type=LocalPath(path_type=Path))
-MOMENT: Final = Number(checks.number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
+MOMENT: Final = Seconds(checks.number("seconds since the run began, at least 0", lambda s: 0 <= s < math.inf))
 
 
 TIME_BUDGET: Final = click.option(
     "--time-budget",
     default=60.0,
     show_default=True,
-    type=Number(TIME_LIMIT),
-    metavar="SECONDS",
+    type=Seconds(TIME_LIMIT),
     help="Stop the linearizability check after this many seconds in total. The result is then UNKNOWN.",
 )
 MEMORY_BUDGET: Final = click.option(
@@ -189,8 +188,8 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
 
 @main.command("trace")
 @RUN
-@click.option("--start", type=MOMENT, metavar="SECONDS", help="Begin this many seconds after the run began.")
-@click.option("--end", type=MOMENT, metavar="SECONDS", help="End this many seconds after the run began.")
+@click.option("--start", type=MOMENT, help="Begin this many seconds after the run began.")
+@click.option("--end", type=MOMENT, help="End this many seconds after the run began.")
 @click.option(
     "--output",
     type=LocalPath(path_type=Path, dir_okay=False),

@@ -227,7 +227,6 @@ def _reporting_write_errors(file: str) -> Iterator[None]:
 @click.option(
     "--data-dir",
     type=FOLDER,
-    metavar="DIR",
     help="The --data-dir that the store was started with. Needed only with --from, if no part of the store is "
     "running. [default: $RAFT_ACTORS_HOME or ~/.raft_actors]",
 )

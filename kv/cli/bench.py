@@ -21,7 +21,7 @@ from click.core import ParameterSource
 from raft_actors import kv
 from raft_actors.analysis.stats.ranks import quantile
 from raft_actors.common.checks import number
-from raft_actors.common.command_line import FOLDER, LocalPath, Number
+from raft_actors.common.command_line import FOLDER, LocalPath, Seconds
 from raft_actors.config import MEMBERS_MAX, RaftConfig
 from raft_actors.errors import ConfigError, RunError
 from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Chaos, Experiment, LeaderKills, Setup, Sweep
@@ -123,7 +123,7 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 )
 @click.option(
     "--seconds",
-    type=Number(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
+    type=Seconds(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
     help="Seconds to measure each combination of workload and concurrency, or each step of an experiment. "
     f"[default: {LOAD_S:g}; {STEP_S:g} in an experiment]",
 )
@@ -156,8 +156,7 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 )
 @click.option(
     "--chaos",
-    metavar="SECONDS",
-    type=Number(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
+    type=Seconds(number(f"above 0 and at most {SECONDS_MAX:,.0f}", lambda s: 0 < s <= SECONDS_MAX)),
     help="Fault experiment: for this long, play random faults of clients, members, disks and messages, while one "
     "client writes and another reads. The same --seed gives the same list of faults, on Ray and with --simulate.",
 )
@@ -204,7 +203,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 @click.option(
     "--data-dir",
     type=FOLDER,
-    metavar="DIR",
     help="Directory in which a fault experiment's members keep their data until the end. [default: a temporary "
     "directory]",
 )
@@ -213,7 +211,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     type=FOLDER,
     default="runs",
     show_default=True,
-    metavar="DIR",
     help="Directory for the recording of a fault experiment, and for its HTML report.",
 )
 def bench(

@@ -8,7 +8,7 @@ import click
 
 from raft_actors.analysis.exit_codes import Question
 from raft_actors.common.checks import DAY_S, number
-from raft_actors.common.command_line import FOLDER, Number
+from raft_actors.common.command_line import FOLDER, Seconds
 from raft_actors.common.system import require_supported_system
 
 
@@ -50,13 +50,12 @@ from raft_actors.common.system import require_supported_system
     "--seconds",
     default=8.0,
     show_default=True,
-    type=Number(number(f"from 2 to {DAY_S:g}", lambda s: 2 <= s <= DAY_S)),
+    type=Seconds(number(f"from 2 to {DAY_S:g}", lambda s: 2 <= s <= DAY_S)),
     help="Seconds for which the clients read and write, at least 2. Calls are dropped for half of that time.",
 )
 @click.option(
     "--data-dir",
     type=FOLDER,
-    metavar="DIR",
     help="Store the members' data in this directory, and keep it after the demo. [default: a temporary directory]",
 )
 @click.option(
@@ -64,7 +63,6 @@ from raft_actors.common.system import require_supported_system
     type=FOLDER,
     default="runs",
     show_default=True,
-    metavar="DIR",
     help="Directory for the recording of the demo's operations, and for its HTML report.",
 )
 @click.option(

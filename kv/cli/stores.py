@@ -14,7 +14,7 @@ from raft_actors.analysis.exit_codes import NO, No, Question, preserve_exit_code
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.phases import RECOVERING
-from raft_actors.common.command_line import Number
+from raft_actors.common.command_line import Seconds
 from raft_actors.config import RECOVER_AFTER, REPLACE_AFTER, RETAIN
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore
@@ -74,16 +74,14 @@ DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
 @click.option(
     "--replace-after",
     "replace_after_s",
-    type=Number(REPLACE_AFTER),
-    metavar="SECONDS",
+    type=Seconds(REPLACE_AFTER),
     help="Replace a member that has not responded for this many seconds (at least 5; inf means never). This also "
     "changes the setting of a running store. [default: 30, and only if the member's node is gone]",
 )
 @click.option(
     "--recover-after",
     "recover_after_s",
-    type=Number(RECOVER_AFTER),
-    metavar="SECONDS",
+    type=Seconds(RECOVER_AFTER),
     help="Automatically recover the store when the nodes of most members have been dead for this many seconds (at "
     "least 5). Needs --storage-path, and can lose writes that were not flushed. [default: only at the next start]",
 )
@@ -96,8 +94,7 @@ DOCTOR_COLUMNS: Final[Mapping[str, Sequence[str]]] = {
 @click.option(
     "--retain",
     "retain_s",
-    type=Number(RETAIN),
-    metavar="SECONDS",
+    type=Seconds(RETAIN),
     help="Keep this many seconds of history in the archive, for restores with --restore-point. This also changes the "
     "setting of a running store. [default: the archive's previous setting; 86400 (one day) for a new archive]",
 )

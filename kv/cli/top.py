@@ -20,7 +20,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Self
 import click
 
 from raft_actors.common.checks import number
-from raft_actors.common.command_line import Number
+from raft_actors.common.command_line import Seconds
 from raft_actors.common.process import BOUNDS_S
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
@@ -149,7 +149,7 @@ def quantile(counts: Sequence[int], share: float) -> float | None:
     "--interval",
     default=2.0,
     show_default=True,
-    type=Number(number("seconds from 0.2 to 3600", lambda s: 0.2 <= s <= 3600)),
+    type=Seconds(number("seconds from 0.2 to 3600", lambda s: 0.2 <= s <= 3600)),
     help="Seconds between updates of the display, from 0.2 to 3600.",
 )
 @click.option("--count", type=click.IntRange(1), help="Exit after this many updates. [default: run until Ctrl-C]")

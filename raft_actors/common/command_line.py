@@ -1,4 +1,4 @@
-"""The types of the numbers and local paths that `raft-kv` and `raft-analysis` take."""
+"""The types of the times and local paths that `raft-kv` and `raft-analysis` take."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ import click
 from raft_actors.common.checks import Check, reject_uri
 
 
-class Number(click.types.FloatParamType):
-    """A float in a range of checks.py, such as `Number(DURATION)`. Click's own `FloatRange` accepts "nan"."""
+class Seconds(click.types.FloatParamType):
+    """A time in a range of checks.py, such as `Seconds(DURATION)`. Click's own `FloatRange` accepts "nan"."""
 
     def __init__(self, check: Check) -> None:
         self._check = check
+
+    def get_metavar(self, *_: Any, **__: Any) -> str:  # the parameters depend on click's release
+        return "SECONDS"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number: float = super().convert(value, param, ctx)
@@ -37,3 +40,4 @@ class LocalPath(click.Path):
 
 FOLDER: Final = LocalPath(readable=False)
 """A folder that may be on other machines, or may not exist yet. So nothing is checked on this machine."""
+FOLDER.name = "DIR"  # for the help

@@ -188,6 +188,6 @@ def test_every_number_of_the_command_lines_has_a_range() -> None:
         if accepts(option, text) and f"{option.opts[0]} {text}" not in ALSO_ACCEPTED
     ]
     assert not problems, (
-        "\n".join(problems) + "\nGive the option `type=click.IntRange(...)`, or for a float `type=Number(RANGE)` "
+        "\n".join(problems) + "\nGive the option `type=click.IntRange(...)`, or for a time `type=Seconds(RANGE)` "
         "(raft_actors/common/command_line.py)."
     )
