@@ -46,14 +46,12 @@ MOMENT: Final = Seconds(checks.number("seconds since the run began, at least 0",
 TIME_BUDGET: Final = click.option(
     "--time-budget",
     default=60.0,
-    show_default=True,
     type=Seconds(TIME_LIMIT),
     help="Stop the linearizability check after this many seconds in total. The result is then UNKNOWN.",
 )
 MEMORY_BUDGET: Final = click.option(
     "--memory-budget",
     default=MEMORY_BUDGET_MB,
-    show_default=True,
     type=click.IntRange(1),
     metavar="MB",
     help="Megabytes of memory that the linearizability check may use for one key. Beyond that, the result is UNKNOWN.",
@@ -68,12 +66,11 @@ FORMAT: Final = click.option(
     "output",
     type=click.Choice(FORMATS),
     default="table",
-    show_default=True,
     help="Output format: a table for people, or JSON or YAML for scripts.",
 )
 
 
-@click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.version_option(__version__, prog_name="raft-analysis")
 def main() -> None:
     """Analyze a recorded run of a raft-actors store.
@@ -90,7 +87,6 @@ def main() -> None:
     "--by",
     multiple=True,
     default=("op",),
-    show_default=True,
     metavar="COLUMN",
     help="Group the operations by this column of the run's `ops` table, such as op or client; or by phase, by "
     "fault, or by a parameter such as drop_request. Repeat the option to group by several columns.",

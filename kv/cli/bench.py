@@ -101,7 +101,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 @click.option(
     "--outstanding",
     default=(1, 64),
-    show_default=True,
     multiple=True,
     type=click.IntRange(1, OUTSTANDING_MAX),
     help="Number of operations to keep in flight at once. Repeat the option to measure several levels of concurrency.",
@@ -130,7 +129,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
 @click.option(
     "--value-bytes",
     default=100,
-    show_default=True,
     type=click.IntRange(1, VALUE_BYTES_MAX),
     help="Size of each value that the benchmark writes, in bytes.",
 )
@@ -164,7 +162,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--members",
     metavar="N[,...]",
     default="3",
-    show_default=True,
     callback=_list_of(int, lambda count: 1 <= count <= MEMBERS_MAX, f"numbers from 1 to {MEMBERS_MAX}, as in 3,5"),
     help="Number of members (replicas) of a fault experiment's store. Several numbers, such as 3,5, repeat the "
     "experiment with each.",
@@ -187,7 +184,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--seed",
     metavar="N",
     default=0,
-    show_default=True,
     type=click.IntRange(0, SEED_MAX),
     help="Seed of an experiment's load and random faults, and of its simulation; with --seeds, the first one.",
 )
@@ -195,7 +191,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--seeds",
     metavar="N",
     default=1,
-    show_default=True,
     type=click.IntRange(1, SEEDS_MAX),
     help="Repeat an experiment with N seeds, each on a new store. With 5 or more, the confidence intervals allow for "
     "differences between runs. Simulated seeds run on all cores, or as Ray tasks if --address is given.",
@@ -210,7 +205,6 @@ def _raft_settings(context: click.Context, parameter: click.Parameter, settings:
     "--record-dir",
     type=FOLDER,
     default="runs",
-    show_default=True,
     help="Directory for the recording of a fault experiment, and for its HTML report.",
 )
 def bench(

@@ -28,28 +28,24 @@ from raft_actors.common.system import require_supported_system
 @click.option(
     "--members",
     default=3,
-    show_default=True,
     type=click.IntRange(1, 15),
     help="Number of members (replicas) of the demo's store.",
 )
 @click.option(
     "--clients",
     default=8,
-    show_default=True,
     type=click.IntRange(1, 64),
     help="Number of concurrent clients that read and write during the demo.",
 )
 @click.option(
     "--keys",
     default=20_000,
-    show_default=True,
     type=click.IntRange(1),
     help="Number of keys to load at the beginning of the demo.",
 )
 @click.option(
     "--seconds",
     default=8.0,
-    show_default=True,
     type=Seconds(number(f"from 2 to {DAY_S:g}", lambda s: 2 <= s <= DAY_S)),
     help="Seconds for which the clients read and write, at least 2. Calls are dropped for half of that time.",
 )
@@ -62,12 +58,9 @@ from raft_actors.common.system import require_supported_system
     "--record-dir",
     type=FOLDER,
     default="runs",
-    show_default=True,
     help="Directory for the recording of the demo's operations, and for its HTML report.",
 )
-@click.option(
-    "--seed", default=1, show_default=True, help="Seed for the clients' random choice of operations and keys."
-)
+@click.option("--seed", default=1, help="Seed for the clients' random choice of operations and keys.")
 @click.pass_context
 def demo(context: click.Context, /, address: str | None, **options: Any) -> None:
     """Run a demonstration of fault tolerance.

@@ -69,7 +69,7 @@ class _Program(Questions, _Commands):
 @click.group(
     cls=_Program,
     commands=ListedCommands(),
-    context_settings={"help_option_names": ["-h", "--help"]},
+    context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
 )
 @click.version_option(__version__, prog_name="raft-kv")
 @global_options

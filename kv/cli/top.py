@@ -148,7 +148,6 @@ def quantile(counts: Sequence[int], share: float) -> float | None:
 @click.option(
     "--interval",
     default=2.0,
-    show_default=True,
     type=Seconds(number("seconds from 0.2 to 3600", lambda s: 0.2 <= s <= 3600)),
     help="Seconds between updates of the display, from 0.2 to 3600.",
 )
