@@ -7,13 +7,14 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 import click
+from rich import filesize
 
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
 from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
-from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
+from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, to_json_types
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.layout import ENTITIES
 from raft_actors.network.names import shell_command
@@ -83,7 +84,7 @@ def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
     when = state.last_commit
     if output != "table":
         return asdict(state) | {"last_commit": when and when.isoformat()}
-    sizes = {"size": size_text(state.size_bytes), "quota_use": size_text(state.quota_bytes)}
+    sizes = {"size": filesize.decimal(state.size_bytes), "quota_use": filesize.decimal(state.quota_bytes)}
     return asdict(state) | sizes | {"last_commit": when and ago(when.timestamp())}
 
 
@@ -176,7 +177,7 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
         return document_text(summary | {"attribute_types": types, "messages": timers} | details, output)
-    rows = [{"attribute": name, "size": size_text(size), "type": types[name]} for name, size in sizes.items()]
+    rows = [{"attribute": name, "size": filesize.decimal(size), "type": types[name]} for name, size in sizes.items()]
     rows += [{"attribute": name, "size": "not saved", "type": f"({reason})"} for name, reason in unsaved.items()]
     tables = [rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "type"))]
     tables += [rows_text(timers, output, TIMER_COLUMNS)] if timers else []
