@@ -16,6 +16,7 @@ How to read the picture:
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -251,12 +252,7 @@ def _header(plan: Layout, title: str) -> list[tuple[str, str]]:
 def _wrapped(text: str, width: float, weight: str) -> list[str]:
     # 0.088 and 0.077 are the estimated widths of a character, in inches.
     count_max = int(width / (0.088 if weight == "bold" else 0.077))
-    lines = [""]
-    for word in text.split():
-        if lines[-1] and len(lines[-1]) + 1 + len(word) > count_max:
-            lines.append("")
-        lines[-1] = f"{lines[-1]} {word}".strip()
-    return lines
+    return textwrap.wrap(text, count_max, break_long_words=False, break_on_hyphens=False)
 
 
 def _draw_clients(axes: Axes, plan: Layout, width: float) -> None:
@@ -270,8 +266,7 @@ def _draw_clients(axes: Axes, plan: Layout, width: float) -> None:
     for number, lanes_of in enumerate(plan.clients.values()):
         shade = "#F4F4F4" if number % 2 == 0 else "white"
         axes.add_patch(Rectangle((0, lanes_of.start), width, len(lanes_of), facecolor=shade, zorder=0))
-    for side in ("top", "right", "left"):
-        axes.spines[side].set_visible(False)
+    axes.spines[["top", "right", "left"]].set_visible(False)
 
 
 def _draw_bar(axes: Axes, bar: Bar, plan: Layout, width: float) -> None:
