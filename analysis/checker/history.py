@@ -24,7 +24,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, partial
-from itertools import takewhile
+from itertools import groupby, takewhile
 from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -553,36 +553,17 @@ def lanes(calls: Sequence[Call]) -> list[int]:
     """Assigns each call the lowest lane of its client, from 0, that is free when the call is invoked.
 
     Calls that overlap never share a lane. An invocation at the moment of a return overlaps, as it does for the judge.
-    """
-    answer = [0] * len(calls)
-    clients: dict[str, _Lanes] = {}
-    for number in sorted(range(len(calls)), key=lambda number: calls[number].invoked):
-        call = calls[number]
-        answer[number] = clients.setdefault(call.client, _Lanes()).place(call.invoked, occupied_until(call))
-    return answer
-
-
-class _Lanes:
-    """Assigns a client's calls to lanes, so that no two calls in a lane overlap in time.
-
     A call that never returns occupies its lane for the rest of the history.
     """
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._free: list[int] = []
-        self._busy: list[tuple[int, int]] = []
-        """(until, lane)."""
-
-    def place(self, begin: int, end: int | None) -> int:
-        """Returns the lane of the next call. Call it in the order of `begin`."""
-        while self._busy and self._busy[0][0] < begin:
-            heapq.heappush(self._free, heapq.heappop(self._busy)[1])
-        if self._free:
-            lane = heapq.heappop(self._free)
-        else:
-            lane = self._count
-            self._count += 1
-        if end is not None:
-            heapq.heappush(self._busy, (end, lane))
-        return lane
+    answer = [0] * len(calls)
+    by_client = sorted(range(len(calls)), key=lambda number: (calls[number].client, calls[number].invoked))
+    for _, numbers in groupby(by_client, key=lambda number: calls[number].client):
+        free: list[int] = []  # a heap of lanes
+        busy: list[tuple[float, int]] = []  # a heap of (until, lane)
+        for number in numbers:
+            while busy and busy[0][0] < calls[number].invoked:
+                heapq.heappush(free, heapq.heappop(busy)[1])
+            answer[number] = heapq.heappop(free) if free else len(busy)
+            until = occupied_until(calls[number])
+            heapq.heappush(busy, (inf if until is None else until, answer[number]))
+    return answer
