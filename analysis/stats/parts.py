@@ -22,7 +22,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import frame_of, require_run, timed_frame
-from raft_actors.analysis.frames import detail, events_of
+from raft_actors.analysis.frames import detail, events_of, floats
 from raft_actors.analysis.run import Run, cached
 from raft_actors.analysis.stats.failures import is_failure
 from raft_actors.analysis.stats.faults import AMOUNT, NO_FAULT, attached_sets, measured_ops
@@ -159,15 +159,10 @@ def has_parts(run: Run) -> bool:
     return {*_RECORDED} <= {*run.ops} and bool(run.ops["queued_us"].count())
 
 
-def _floats(column: pd.Series[Any]) -> Any:
-    numbers = column if column.dtype.kind in "if" else pd.to_numeric(column, errors="coerce")
-    return numbers.to_numpy("float64", na_value=math.nan)
-
-
 def _divide(run: Run, entries: pd.DataFrame) -> Any:
     """Returns an array of milliseconds, with a row for each of `CAUSES` and a column for each operation."""
     ops = run.ops
-    queued, seeking, lost, server_wait, applying = (_floats(ops[name]) / 1000 for name in _RECORDED[3:])
+    queued, seeking, lost, server_wait, applying = (floats(ops[name]) / 1000 for name in _RECORDED[3:])
     parts, left = np.zeros((len(CAUSES), len(ops))), ops["latency_ms"].clip(lower=0).to_numpy(copy=True)
 
     def assign(cause: str, ms: Any, where: Any = True) -> None:
@@ -175,7 +170,7 @@ def _divide(run: Run, entries: pd.DataFrame) -> Any:
         parts[_POSITIONS[cause]] = taken = np.minimum(np.fmax(ms, 0) * where, left)
         left[:] -= taken
 
-    assign("sent late", _floats(ops["t_invoke"] - ops["t_intended"]) / 1e6)
+    assign("sent late", floats(ops["t_invoke"] - ops["t_intended"]) / 1e6)
     # Whatever a client tries during an election is in vain, so none of that time is a lost call or a queue.
     before_attempt = queued + seeking + lost
     until_leaderless, until_elected = (np.clip(ms, 0, before_attempt) for ms in _election_ms(run))
@@ -209,7 +204,7 @@ def _overlap_ms(ops: pd.DataFrame, begins_ns: Any, ends_ns: Any) -> Any:
     begins_ns = np.maximum(begins_ns, np.append(-math.inf, ends_ns[:-1]))  # no time counts twice
     edges_ns = np.column_stack([begins_ns, ends_ns]).ravel()
     totals_ns = np.repeat(np.append(0, np.cumsum(ends_ns - begins_ns)), 2)[1:-1]
-    invoked, returned = (np.interp(_floats(ops[name]), edges_ns, totals_ns) for name in ("t_invoke", "t_return"))
+    invoked, returned = (np.interp(floats(ops[name]), edges_ns, totals_ns) for name in ("t_invoke", "t_return"))
     return (returned - invoked) / 1e6
 
 
@@ -223,7 +218,7 @@ def _move_stalls(run: Run, parts: Any) -> Any:
     moved_ms = np.zeros(len(run.ops))
     for member in {each.member for each in stalls}:
         ends_ns, ms = np.array([(at_ns, details["ms"]) for at_ns, whose, details in stalls if whose == member]).T
-        rows = np.flatnonzero(_floats(run.ops["server"]) == member)
+        rows = np.flatnonzero(floats(run.ops["server"]) == member)
         served, begins_ns = run.ops[["t_invoke", "t_return"]].take(rows), ends_ns - 1e6 * ms
         seen_ms = sum(parts[_POSITIONS[cause], rows] for cause in ("server queue", *_REPLICATION, "applying"))
         is_missed = _overlap_ms(served, begins_ns, ends_ns) > seen_ms
@@ -240,19 +235,19 @@ def _election_ms(run: Run) -> tuple[Any, Any]:
     """Returns two times from each invocation: until the member that answered last heard from an earlier leader, and
     until it was elected. The second is NaN if no leader answered."""
     ops, events = run.ops, run.events[run.events["kind"] == "leader"]
-    times, winners, terms = _floats(events["t_event"]), _floats(events["member"]), _floats(detail(events, "term"))
-    elected_ns = pd.Series(times).groupby(terms).min().reindex(_floats(ops["term"])).to_numpy(copy=True)
+    times, winners, terms = floats(events["t_event"]), floats(events["member"]), floats(detail(events, "term"))
+    elected_ns = pd.Series(times).groupby(terms).min().reindex(floats(ops["term"])).to_numpy(copy=True)
     # The answer to a read names no term. Its server's last election before the answer stands in.
-    servers = np.where(ops["term"].isna() & ~ops["consistency"].isin(["stale"]), _floats(ops["server"]), math.nan)
-    returned_ns = _floats(ops["t_return"])
+    servers = np.where(ops["term"].isna() & ~ops["consistency"].isin(["stale"]), floats(ops["server"]), math.nan)
+    returned_ns = floats(ops["t_return"])
     answered = run.rpcs["method"].isin(["append_entries"]) & run.rpcs["outcome"].isin(["ok"])
     appends, heard_ns = run.rpcs.loc[answered, ["dst", "t_sent"]], np.full(len(ops), -math.inf)
     for member in np.unique(winners):
         won_ns, is_served = times[winners == member], servers == member
         elected_ns[is_served] = np.append(math.nan, won_ns)[np.searchsorted(won_ns, returned_ns[is_served])]
-        sent_ns, has_won = _floats(appends["t_sent"])[_floats(appends["dst"]) == member], np.isin(elected_ns, won_ns)
+        sent_ns, has_won = floats(appends["t_sent"])[floats(appends["dst"]) == member], np.isin(elected_ns, won_ns)
         heard_ns[has_won] = np.append(-math.inf, sent_ns)[np.searchsorted(sent_ns, elected_ns[has_won])]
-    invoked_ns = _floats(ops["t_invoke"])
+    invoked_ns = floats(ops["t_invoke"])
     return (heard_ns - invoked_ns) / 1e6, (elected_ns - invoked_ns) / 1e6
 
 
@@ -266,7 +261,7 @@ def _entries_of(ops: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
     entry can have waited for the previous one.
     """
     named = ops[["server", "term", "log_index", "apply_us"]].rename(columns={"server": "member"})
-    groups = pd.DataFrame({name: _floats(named[name]) for name in named.columns}).groupby(_ENTRY)
+    groups = pd.DataFrame({name: floats(named[name]) for name in named.columns}).groupby(_ENTRY)
     applying_ms = groups["apply_us"].max() / 1000
     own = applying_ms.index.to_frame(index=False)
     previous = own.assign(log_index=own["log_index"] - 1)
@@ -303,9 +298,9 @@ def _replication(entries: pd.DataFrame, logs: pd.DataFrame) -> pd.DataFrame:
 def _rows_of(entries: pd.DataFrame, logs: pd.DataFrame, kind: str) -> pd.DataFrame:
     """Returns, for each entry, its member's row of this kind whose range holds the entry; NaN if there is none."""
     positions, keys = np.flatnonzero(logs["kind"] == kind), ["member", "term", "first_index"]
-    positions = positions[np.isin(_floats(logs["member"].take(positions)), entries["member"].unique())]
+    positions = positions[np.isin(floats(logs["member"].take(positions)), entries["member"].unique())]
     columns = [*keys, "last_index", "t_change", "decided_by", "call_us"]
-    rows = pd.DataFrame({name: _floats(logs[name].take(positions)) for name in columns}).dropna(subset=keys)
+    rows = pd.DataFrame({name: floats(logs[name].take(positions)) for name in columns}).dropna(subset=keys)
     wanted = entries.dropna().astype("int64").sort_values("log_index")
     rows = rows.astype(dict.fromkeys(keys, "int64")).sort_values("first_index", kind="stable")
     found = pd.merge_asof(wanted, rows, left_on="log_index", right_on="first_index", by=["member", "term"])
@@ -332,11 +327,11 @@ def _causes(ops: pd.DataFrame, parts: Any, entries: pd.DataFrame, stalled_ms: An
     # A batch holds up later ones only once it has left the queue itself. Its oldest operation stands for it.
     after_queue = _POSITIONS["client queue"] + 1
     causes, in_flight_ms = after_queue + weights[after_queue:].argmax(axis=0), weights[after_queue:].sum(axis=0)
-    oldest = pd.Series(np.arange(len(ops))).groupby(_floats(ops["batch"])).first()
-    ahead_of = oldest.reindex(_floats(ops["batch_ahead"])).fillna(-1).to_numpy("int64")
+    oldest = pd.Series(np.arange(len(ops))).groupby(floats(ops["batch"])).first()
+    ahead_of = oldest.reindex(floats(ops["batch_ahead"])).fillna(-1).to_numpy("int64")
     # An operation and the batches ahead of it share one client's clock, so their times can be compared.
     # Without a batch ahead, `ahead_of` is -1. That index selects the appended NaN, so the comparison is false.
-    invoked_ns, returned_ns = _floats(ops["t_invoke"]), np.append(_floats(ops["t_return"]), math.nan)
+    invoked_ns, returned_ns = floats(ops["t_invoke"]), np.append(floats(ops["t_return"]), math.nan)
     waiting = np.flatnonzero(returned_ns[ahead_of] > invoked_ns)
     ahead = ahead_of[waiting]
     for _ in range(BATCHES_AHEAD_MAX):
@@ -361,7 +356,7 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
     is_common = of_kind.transform("size") >= USUAL_COUNT_MIN
     usual_ms = of_kind.transform("median").where(is_common, of_client.transform("median"))
     slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
-    due_ns, invoked_ns, returned_ns = (_floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
+    due_ns, invoked_ns, returned_ns = (floats(ops[name]) for name in ("t_intended", "t_invoke", "t_return"))
     for rows in map(np.asarray, of_client.indices.values()):
         if len(due := rows[~np.isnan(due_ns[rows])]) > 1:
             slow_ms[due] = np.fmax(slow_ms[due], _overrun_ms(due_ns[due], invoked_ns[due], returned_ns[due]))

@@ -20,7 +20,7 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.frames import rows_with
+from raft_actors.analysis.frames import floats, rows_with
 
 SPAN_CAUSES: Final = {
     "lock wait": "others held the lock, or all permits",
@@ -47,7 +47,7 @@ def column_of(cause: str) -> str:
 def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame) -> pd.DataFrame:
     """Returns `cause` and the parts of each span. `op_parts` has a column for each cause of the `ops`, by its name."""
     causes = pd.Index([*op_parts.columns, *SPAN_CAUSES])
-    ids, begins, ends = pd.Index(spans["span_id"]), _ns(spans["t_invoke"]), _ns(spans["t_return"])
+    ids, begins, ends = pd.Index(spans["span_id"]), floats(spans["t_invoke"]), floats(spans["t_return"])
     parents, span_of_op = ids.get_indexer(pd.Index(spans["parent_id"])), ids.get_indexer(pd.Index(ops["span_id"]))
     # A clock stands still while it is corrected, so a span may begin together with the span around it.
     ranks = np.lexsort((-np.nan_to_num(ends, nan=math.inf), begins)).argsort()
@@ -69,8 +69,8 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
 
     has_failed = rows_with(spans, "error", "Conflict") & ~spans["marked"].to_numpy(bool)
     conflict = (
-        np.where(has_failed, begins, _ns(spans["t_conflict_start"])),
-        np.where(has_failed, ends, np.fmin(_ns(spans["t_conflict_end"]), ends)),
+        np.where(has_failed, begins, floats(spans["t_conflict_start"])),
+        np.where(has_failed, ends, np.fmin(floats(spans["t_conflict_end"]), ends)),
     )
     waits = causes.get_indexer(pd.Index(spans["wait"].astype(object).fillna("own code")))
     of_spans[:, causes.get_loc("conflict")] = uncovered_ms(*conflict)
@@ -85,7 +85,7 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
         ms = shares * steps[["ms"]].to_numpy() - lost_ms
         ms[:, causes.get_loc("conflict")] += lost_ms.sum(axis=1)
         np.add.at(of_spans, steps["span"].to_numpy(), ms.clip(min=0))
-    of_spans[:, causes.get_loc("sent late")] = np.fmax(begins - _ns(spans["t_intended"]), 0) / 1e6
+    of_spans[:, causes.get_loc("sent late")] = np.fmax(begins - floats(spans["t_intended"]), 0) / 1e6
 
     codes, is_open = of_spans.argmax(axis=1), np.isnan(ends)
     of_spans[is_open], codes[is_open] = math.nan, -1
@@ -96,10 +96,6 @@ def divide_spans(spans: pd.DataFrame, ops: pd.DataFrame, op_parts: pd.DataFrame)
     result = pd.DataFrame(of_spans, spans.index, list(map(column_of, causes)))
     result.insert(0, "cause", pd.Series(pd.Categorical.from_codes(codes, causes), spans.index))
     return result
-
-
-def _ns(times: pd.Series[Any]) -> Any:
-    return times.to_numpy("float64", na_value=math.nan)
 
 
 def _depths(parents: Any) -> Any:
@@ -115,7 +111,7 @@ def _critical_paths(spans: pd.DataFrame, parents: Any, ops: pd.DataFrame, span_o
 
     A `row` is a position among the spans and then the operations.
     """
-    begins, ends = (np.append(_ns(spans[name]), _ns(ops[name])) for name in ("t_invoke", "t_return"))
+    begins, ends = (np.append(floats(spans[name]), floats(ops[name])) for name in ("t_invoke", "t_return"))
     steps = pd.DataFrame({"span": np.append(parents, span_of_op), "begin": begins, "end": ends}).reset_index(
         names="row"
     )
@@ -153,8 +149,8 @@ def _hand_overs(spans: pd.DataFrame, ops: pd.DataFrame, span_of_op: Any) -> tupl
     turns = ops[["op", "key"]].take(rows).assign(span=span_of_op[rows], is_grant=is_grant[rows])
     turns["op"] = turns["op"].astype(object).replace(_ENABLED_BY)
     # A release counts from its answer. But that may arrive after the next grant, so its invocation gives the order.
-    turns["answered"] = _ns(ops["t_return"])[rows]
-    turns["at"] = turns["answered"].where(turns["is_grant"], _ns(ops["t_invoke"])[rows])
+    turns["answered"] = floats(ops["t_return"])[rows]
+    turns["at"] = turns["answered"].where(turns["is_grant"], floats(ops["t_invoke"])[rows])
     turns = turns.sort_values("at")
     turns["since"] = (
         turns["answered"].mask(turns["is_grant"]).groupby([turns["op"], turns["key"]], observed=True).shift()
@@ -162,5 +158,5 @@ def _hand_overs(spans: pd.DataFrame, ops: pd.DataFrame, span_of_op: Any) -> tupl
     turns = turns[turns["is_grant"] & (turns["span"] >= 0)]
     since, until = np.full((2, len(spans)), math.nan)
     since[turns["span"]], until[turns["span"]] = turns["since"], turns["answered"]
-    has_waited = rows_with(spans, "wait", "lock wait", "queue wait") & (since > _ns(spans["t_invoke"]))
-    return np.where(has_waited, since, math.nan), np.minimum(until, _ns(spans["t_return"]))
+    has_waited = rows_with(spans, "wait", "lock wait", "queue wait") & (since > floats(spans["t_invoke"]))
+    return np.where(has_waited, since, math.nan), np.minimum(until, floats(spans["t_return"]))
