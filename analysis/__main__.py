@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import math
 import sys
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -110,7 +111,7 @@ def summary_command(
     RUN is the directory of a recorded run. The command also shows, for each change of leader, how long writes or reads
     got no response. For durable actors it shows the time of each method, the bytes of each attribute, and each crash.
     """
-    try:
+    with _rejecting_bad_input(has_by=True):
         loaded = analysis.load_run(run)
         table = analysis.summary(
             _spans_of(loaded) if spans else loaded,
@@ -118,12 +119,7 @@ def summary_command(
             include_failed="as_slowest" if failed_as_slowest else include_failed,
         )
         gaps = analysis.leader_gaps(loaded)
-    except (RunError, ImportError, OSError) as error:
-        raise click.ClickException(str(error)) from error
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--by") from error
-    for sentence in _warnings(loaded):
-        echo(f"warning: {sentence}", err=True)
+    _warn_about(loaded)
     _note_stopped_members(output, loaded)
     shown = SIMULATED_HEADLINE if loaded.meta.get("simulated") else HEADLINE
     headline = {name: loaded.meta.get(name) for name in shown}
@@ -154,7 +150,7 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
     RUN is the directory of a recorded run. The command shows what the median and the tail of the latency are made of,
     and then the slowest operations and spans, each with its cause.
     """
-    try:
+    with _rejecting_bad_input(has_by=True):
         loaded = analysis.load_run(run)
         from raft_actors.analysis.run import with_cache  # noqa: PLC0415 - it needs pandas
         from raft_actors.analysis.stats import parts  # noqa: PLC0415
@@ -162,13 +158,8 @@ def explain_command(run: Path, output: str, by: tuple[str, ...]) -> None:
         loaded = with_cache(loaded)
         slowest, spans = parts.slowest_operations(loaded), parts.slowest_spans(loaded)
         table = parts.breakdown(loaded, by or parts.default_grouping(loaded)).drop(columns="baseline")
-    except (RunError, ImportError, OSError) as error:
-        raise click.ClickException(str(error)) from error
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--by") from error
     _note_simulation(run, loaded)
-    for sentence in _warnings(loaded):
-        echo(f"warning: {sentence}", err=True)
+    _warn_about(loaded)
     if output != "table":
         tables = {"breakdown": table, "slowest": slowest} | ({"slowest_spans": spans} if len(spans) else {})
         click.echo(_dump(output, {name: _plain_rows(rows) for name, rows in tables.items()}))
@@ -202,7 +193,7 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
     start, end, path = start or 0, math.inf if end is None else end, output or run / "trace.json"
     if end < start:
         raise click.BadParameter("the window ends before it starts: pass a time after --start", param_hint="--end")
-    try:
+    with _rejecting_bad_input():
         loaded = analysis.load_run(run)
         from raft_actors.analysis.stats import trace  # noqa: PLC0415 - it needs pandas
 
@@ -213,8 +204,6 @@ def trace_command(run: Path, start: float | None, end: float | None, output: Pat
         text = json.dumps({"traceEvents": list(trace.trace_events(loaded, ops))}, separators=(",", ":"))
         with replacing(path, "w") as file:
             file.write(text)
-    except (RunError, ImportError, OSError) as error:
-        raise click.ClickException(str(error)) from error
     _note_simulation(run, loaded)
     if len(ops) < len(in_window):
         kept = f"the {len(ops):,} of {len(in_window):,} operations around the slowest one"
@@ -289,15 +278,13 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
     in one file that can be read offline. If a second run OTHER is given, the report compares the speed of the two runs
     instead. The command prints the report's path.
     """
-    try:
+    with _rejecting_bad_input():
         if other is not None:
             path = output or other / "comparison.html"
             analysis.write_comparison(analysis.load_run(run), analysis.load_run(other), path)
         else:
             path = output or run / "report.html"
             analysis.write_report(*_load_and_check(run, time_budget, memory_budget), path)
-    except (RunError, ImportError, OSError) as error:
-        raise click.ClickException(str(error)) from error
     echo(path)
 
 
@@ -319,18 +306,13 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
     ONE and OTHER are directories of recorded runs. For each kind of operation, the command says whether OTHER was
     faster or slower than ONE, whether more operations failed, or whether the data cannot tell.
     """
-    try:
+    with _rejecting_bad_input(has_by=True):
         runs = {path: analysis.load_run(path) for path in (one, other)}
         first, second = (_spans_of(runs[path]) if spans else runs[path] for path in (one, other))
         table = analysis.compare(first, second, by=by or None)
-    except (RunError, ImportError, OSError) as error:
-        raise click.ClickException(str(error)) from error
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--by") from error
     for path, run in runs.items():
         _note_simulation(path, run)
-        for sentence in _warnings(run):
-            echo(f"warning: {path}: {sentence}", err=True)
+        _warn_about(run, f"{path}: ")
     if output == "table":
         click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no kind of operation in common."))
         for outage in table["outage"].dropna().unique():
@@ -339,6 +321,19 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
             echo(wording.THESE_RUNS_NOTE)
     else:
         click.echo(_dump(output, {"differences": _plain_rows(table)}))
+
+
+@contextmanager
+def _rejecting_bad_input(*, has_by: bool = False) -> Iterator[None]:
+    """Turns a bad run or file, or a missing package, into a message. With `has_by`, a ValueError is about --by."""
+    try:
+        yield
+    except (RunError, ImportError, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    except ValueError as error:
+        if not has_by:
+            raise
+        raise click.BadParameter(str(error), param_hint="--by") from error
 
 
 def _load_and_check(
@@ -408,14 +403,15 @@ def _spans_of(run: analysis.Run) -> pd.DataFrame:
     return analysis.concat({"run": run}, "spans")
 
 
-def _warnings(run: analysis.Run) -> list[str]:
+def _warn_about(run: analysis.Run, prefix: str = "") -> None:
     sentences = run.gaps
     if bounds := run.meta.get("clock_bounds_ns"):
         agree_ms = max(bounds.values()) / 1e6
         sentences.append(
             f"the timestamps of {', '.join(bounds)} come from several machines, whose clocks agree to {agree_ms:.2f} ms"
         )
-    return sentences
+    for sentence in sentences:
+        echo(f"warning: {prefix}{sentence}", err=True)
 
 
 def _render_summary(
