@@ -14,7 +14,7 @@ import click
 
 from raft_actors import kv
 from raft_actors.analysis.terminal import progress_bar
-from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
+from raft_actors.kv.cli.options import Commands, Common, command_options, confirm, say, storage_option
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.status import MemberStatus
@@ -100,9 +100,7 @@ def delete(common: Common, yes: bool, **where: Any) -> None:
     """
     if not yes:
         report = kv.admin.inspect_archive(common.name, **where)
-        click.confirm(
-            f"Permanently delete the archive at {report.uri}, with all its restore points?", abort=True, err=True
-        )
+        confirm(f"Permanently delete the archive at {report.uri}, with all its restore points?")
     count = kv.admin.delete_archive(common.name, **where, on_progress=say)
     say(
         f"Deleted the archive ({count:,} objects)."
