@@ -80,14 +80,9 @@ def run_on_ray(common: Common, setup: Setup, experiment: Experiment) -> int:
     """Runs the experiment, and ends as `show_results` does. Raises a `ClickException` that names a failed step."""
     require_supported_system()
     require_analysis()
-    with redirect_stdout(sys.stderr):  # Ray prints its warnings to stdout
-        recorded = _record(setup, experiment)
+    with redirect_stdout(sys.stderr), ray_for(setup, experiment) as data_dir:  # Ray prints its warnings to stdout
+        recorded = record_on_ray(setup, experiment, data_dir)
     return show_results(common, experiment, recorded)
-
-
-def _record(setup: Setup, experiment: Experiment) -> Recorded:
-    with ray_for(setup, experiment) as data_dir:
-        return record_on_ray(setup, experiment, data_dir)
 
 
 @contextmanager

@@ -385,7 +385,8 @@ def test_the_exit_code_of_an_experiment_follows_its_results(
         for number in op_ids:
             row = {"op_id": f"c-7-{number}", "client": "c", "op": "get", "key": "a", "status": "ok", "found": False}
             writer.record("ops", row | {"t_invoke": 10 * number, "t_return": 10 * number + 5})
-    monkeypatch.setattr(bench_ray, "_record", Mock(return_value=Recorded(tmp_path / "run", True, ineffective)))
+    monkeypatch.setattr(bench_ray, "ray_for", lambda *_: nullcontext())
+    monkeypatch.setattr(bench_ray, "record_on_ray", Mock(return_value=Recorded(tmp_path / "run", True, ineffective)))
     monkeypatch.setattr(analysis, "write_report", Mock())
     result = CliRunner().invoke(cli, ["bench", "--drop", "0"])
     assert result.exit_code == exit_code, result.output
