@@ -96,11 +96,11 @@ def test_a_group_without_an_archive_loads_no_code_that_reads_one() -> None:
 
 
 def test_members_and_clients_load_without_rich(ours: Sources) -> None:
-    """A start does not ship rich to the nodes. The recorder closes a run with `analysis.parquet`."""
+    """A start does not ship rich to the nodes. A simulation in a task loads its run with `analysis.load`."""
     for_people = ("__main__", ".cli.", "raft_actors.analysis", NEEDS_SERVE)
     modules = [file.module for file in ours.files if not any(part in f"{file.module}." for part in for_people)]
     assert {"raft_actors.peer.actor", "raft_actors.client.batcher", "raft_actors.kv.tables"} <= set(modules)
-    assert loaded_with([*modules, "raft_actors.analysis.parquet"], ["rich"]) == []
+    assert loaded_with([*modules, "raft_actors.analysis.load"], ["rich"]) == []
 
 
 def test_a_loaded_ray_would_be_seen(tmp_path: Path) -> None:
