@@ -55,7 +55,7 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert invoke("actors", "app/")[1].split()[8:13] == ["app/tracker", "Tracker", "3", "unknown", "-"]
     assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
     *_, larger, smaller = map(str.split, invoke("actor", "app/tracker")[1].splitlines())
-    assert (larger[0], larger[-1], smaller) == ("tasks", "Table", ["finished", "5", "B", "int"])
+    assert (larger[0], larger[-1], smaller) == ("tasks", "Table", ["finished", "5", "bytes", "int"])
     assert json.loads(invoke("actor", "app/tracker", "--format=json")[1])["attribute_bytes"]["finished"] == 5
     assert invoke("actor", "app/track")[0] == 1
     fields = json.loads(invoke("actor", "app/tracker", "--values")[1])
