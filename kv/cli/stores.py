@@ -20,11 +20,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownStore
 from raft_actors.kv.cli.archives import describe_settings
 from raft_actors.kv.cli.members import losses
-from raft_actors.kv.cli.options import (
-    Common,
-    command_options,
-    say,
-)
+from raft_actors.kv.cli.options import Common, command_options, confirm, say
 from raft_actors.kv.cli.progress import showing_progress
 from raft_actors.kv.cli.render import document_text, rows_text
 from raft_actors.kv.cli.start_options import (
@@ -378,9 +374,7 @@ def shutdown(common: Common, delete_data: bool, no_flush: bool, yes: bool) -> No
     then applies the latest commands again.
     """
     if delete_data and not yes:
-        click.confirm(
-            f"Permanently delete the data of store {common.name!r} from all members' disks?", abort=True, err=True
-        )
+        confirm(f"Permanently delete the data of store {common.name!r} from all members' disks?")
     with common.connected():
         kv.shutdown(
             common.name, delete_data=delete_data, flush=not no_flush, flush_timeout_s=common.timeout or USE_DEFAULT
