@@ -20,6 +20,7 @@ from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.client.remote_recorder import RemoteRecorder
 from raft_actors.client.shared_client import before_exit
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
+from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
 from raft_actors.kv.client import Client, _rebuild
 from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
@@ -411,9 +412,9 @@ def read_at_one_moment(store: Client, prefix: str) -> PointInTimeRead:
     return PointInTimeRead(store._waiter, prefix)
 
 
-def follow_writes(store: Client, prefix: str, until_s: float) -> ReadSubscription:
+def follow_writes(store: Client, prefix: str, limit: TimeLimit) -> ReadSubscription:
     """Returns a `with` block that collects the writes under the prefix, for `writes_so_far`."""
-    return ReadSubscription(store._waiter, prefix.encode(), until_s)
+    return ReadSubscription(store._waiter, prefix.encode(), limit)
 
 
 def writes_so_far(store: Client, subscription: ReadSubscription) -> dict[str, Encoded] | None:

@@ -85,7 +85,7 @@ class _Barrier(WaitQueue):
             # Remember the number of parties: unless it was configured, the store forgets it between two rounds.
             self._adopted = {"parties": position.permits}
             if position.is_complete:
-                attempt.until_s = max(attempt.until_s, self._calls.now_s() + CONFIRM_S)
+                attempt.deadline = max(attempt.deadline, self._calls.deadline(CONFIRM_S))
         return position
 
     async def _ask_position(self, attempt: Acquisition) -> WaitPosition:

@@ -6,7 +6,6 @@ This is `store.election(name)`, for users' own processes. It is unrelated to Raf
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
@@ -14,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from raft_actors.client.spans import Span
 from raft_actors.common.checks import checked
-from raft_actors.kv.calls import discard_coroutine
+from raft_actors.kv.calls import NEVER, discard_coroutine
 from raft_actors.kv.errors import Cancelled, UseAio
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.results import Holder
@@ -140,7 +139,7 @@ class _Observer(Notifications):
     """Follows the holder of a lock."""
 
     def __init__(self, lock: Lock | AsyncLock) -> None:
-        super().__init__(lock._waiter, encode_name(lock._name), math.inf)
+        super().__init__(lock._waiter, encode_name(lock._name), NEVER)
         self._request = lock._state_request
         self._reported: Leader | None = None
         """The last result of `next_leader`. None means "no leader" only once `_has_reported` is set."""

@@ -12,12 +12,11 @@ began. The reader applies these *batches* in order. Its copy is right after the 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from typing import Final, TypeAlias
 
 from raft_actors.common.closing import Closing
-from raft_actors.kv.calls import Waiter
+from raft_actors.kv.calls import NEVER, Waiter
 from raft_actors.kv.errors import HistoryGone
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
@@ -40,7 +39,7 @@ class PagedWatch(Closing):
     def __init__(self, waiter: Waiter, prefix: str, silence_s: float) -> None:
         self._calls = waiter.calls
         self._prefix = prefix
-        self._subscription = Subscription(waiter, prefix.encode(), math.inf, silence_s=silence_s)
+        self._subscription = Subscription(waiter, prefix.encode(), NEVER, silence_s=silence_s)
 
     def close(self) -> None:
         self._subscription.close()

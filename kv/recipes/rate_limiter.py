@@ -35,8 +35,9 @@ from weakref import WeakValueDictionary
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.checks import WAIT, checked, plain
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import OperationError, ServiceUnavailable
-from raft_actors.kv.calls import POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
+from raft_actors.kv.calls import NEVER, POLL_S, Late, LoopWaiter, Mailbox, StoreKey, TimedRequest, awaited, blocking
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
@@ -55,8 +56,9 @@ class _Taker:
     """One call of `take`."""
 
     count: int
-    until_s: float
-    """The deadline, or 0 for a call that does not wait."""
+    deadline: TimeLimit
+    waits: bool
+    """False for a timeout of 0."""
     mailbox: Mailbox[None]
     """Wakes the taker: it may ask, or should ask again, or the level that it has waited for is there."""
     number: int = -1
@@ -198,7 +200,7 @@ class _Takers:
         with self.lock:
             self.backlog.add(taker)
             wait_s = max(0.0, self.backlog.least_wait_s(taker, now_s))
-            if taker.may_ask or (now_s + wait_s < taker.until_s if taker.until_s else wait_s == 0):
+            if taker.may_ask or (now_s + wait_s < taker.deadline.at_s if taker.waits else wait_s == 0):
                 return False
             self.backlog.remove(taker)
             return True
@@ -250,10 +252,10 @@ class _RateLimiter(NamedHandle):
     _kind = NameKind.RATE_LIMITER
 
     async def _take(self, count: int, timeout_s: float | None) -> None:
-        until_s = 0.0 if timeout_s == 0 else self._calls.until_s(timeout_s)
+        deadline = self._calls.deadline(timeout_s)
         name_requests.take(self._name, count, self._declared())  # bad input is rejected before it waits
-        await self._adopt("per_s", self._answer_s(until_s))
-        taker = _Taker(plain(count), until_s, self._waiter.mailbox())
+        await self._adopt("per_s", self._answer_s(deadline))
+        taker = _Taker(plain(count), deadline, timeout_s != 0, self._waiter.mailbox())
         takers = _takers.setdefault((self._calls.store_key, self._name), _Takers(self._known_settings()))
         try:
             takers.join(taker)
@@ -273,7 +275,7 @@ class _RateLimiter(NamedHandle):
                 self._note_settings_ok()
                 now_s, wait_s = self._calls.now_s(), rejection.wait_ms / 1000
                 takers.record_rejection(taker, now_s + wait_s, round_trip_s=now_s - asked_s)
-                if now_s + wait_s > taker.until_s:
+                if now_s + wait_s > taker.deadline.at_s:
                     takers.leave(taker)
                     if not takers.backlog:
                         raise
@@ -296,12 +298,12 @@ class _RateLimiter(NamedHandle):
             taker.has_waited = True
             self._calls.require_open()  # the caller ahead may use another client
             now_s = self._calls.now_s()
-            if not taker.until_s or takers.is_late(taker, now_s):
+            if not taker.waits or takers.is_late(taker, now_s):
                 await self._reject_if_late(taker, takers)
-            elif taker.until_s < math.inf and now_s >= takers.backlog.read_s + POLL_S:
+            elif taker.deadline.at_s < math.inf and now_s >= takers.backlog.read_s + POLL_S:
                 await self._read_settings(taker, takers)
             else:
-                await self._pause(taker, min(POLL_S, self._calls.left_s(taker.until_s)))
+                await self._pause(taker, min(POLL_S, taker.deadline.next_timeout_s))
 
     async def _reject_if_late(self, taker: _Taker, takers: _Takers) -> None:
         """Decides by the current rate and level. If the store has not told them within `POLL_S`, the known ones count.
@@ -309,17 +311,17 @@ class _RateLimiter(NamedHandle):
         A call that does not wait is rejected unless it may ask by then. If the tokens are there, that takes only as
         long as the commands of the takers ahead.
         """
-        decide_by_s = min(self._calls.now_s() + POLL_S, taker.until_s or math.inf)
+        decide_by = min(self._calls.deadline(POLL_S), taker.deadline if taker.waits else NEVER)
         takers.request_level(taker, self._calls.now_s())
         await self._read_settings(taker, takers)
-        while not taker.may_ask and (now_s := self._calls.now_s()) < decide_by_s:
+        while not taker.may_ask and (now_s := self._calls.now_s()) < decide_by.at_s:
             if taker in takers.level_requests:
-                await self._pause(taker, decide_by_s - now_s)
-            elif taker.until_s or takers.is_late(taker, now_s):
+                await self._pause(taker, decide_by.left_s)
+            elif taker.waits or takers.is_late(taker, now_s):
                 break
             else:
                 takers.request_level(taker, now_s)
-        if takers.is_late(taker, self._calls.now_s()) or not (taker.until_s or taker.may_ask):
+        if takers.is_late(taker, self._calls.now_s()) or not (taker.waits or taker.may_ask):
             takers.leave(taker)
             raise self._rejection(taker, takers)
 
@@ -330,11 +332,10 @@ class _RateLimiter(NamedHandle):
 
     async def _read_settings(self, taker: _Taker, takers: _Takers) -> None:
         """Updates the settings by which the waits are worked out. Without an answer in time, the known ones stay."""
-        now_s = self._calls.now_s()
-        left_s = taker.until_s - now_s if taker.until_s else self._calls.timeout_s
+        left_s = taker.deadline.left_s if taker.waits else self._calls.timeout_s
         if left_s <= 0:
             return
-        takers.backlog.read_s = now_s
+        takers.backlog.read_s = self._calls.now_s()
         with contextlib.suppress(ServiceUnavailable):
             stored = await self._stored_settings(min(POLL_S, left_s))
             settings = takers.backlog.settings = {**self._known_settings(), **stored}
@@ -349,11 +350,11 @@ class _RateLimiter(NamedHandle):
 
     async def _ask(self, taker: _Taker) -> int:
         """Returns the result of an inherited command if that succeeds, and otherwise sends the taker's own command."""
-        answer_s = self._answer_s(taker.until_s)
+        answer_s = self._answer_s(taker.deadline)
         if taker.asking is not None:
             with contextlib.suppress(OperationError, Late):  # the predecessor's failure says nothing about this call
-                until_s = self._calls.now_s() + self._calls.grace_s
-                return await self._result(taker, self._waiter.result(taker.asking, until_s))
+                deadline = self._calls.deadline(self._calls.grace_s)
+                return await self._result(taker, self._waiter.result(taker.asking, deadline))
         request = name_requests.take(self._name, taker.count, self._declared())
         taker.asked_s = self._calls.now_s()
         if taker.has_waited:

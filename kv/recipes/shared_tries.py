@@ -56,6 +56,6 @@ async def try_together(waiter: Waiter, name: str, own_try: Callable[[], Awaitabl
 
 async def _is_answered(waiter: Waiter, other: _Round) -> bool:
     try:
-        return await waiter.result(other, waiter.calls.now_s() + SHARED_S)
+        return await waiter.result(other, waiter.calls.deadline(SHARED_S))
     except Late:
         return False

@@ -24,6 +24,7 @@ from typing import Final, NoReturn, TypeVar
 
 from raft_actors.client.operation import Request
 from raft_actors.client.shared_client import thread_guard
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.closing import Closing
 from raft_actors.errors import (
     ClientClosed,
@@ -33,7 +34,7 @@ from raft_actors.errors import (
     Superseded,
     Timeout,
 )
-from raft_actors.kv.calls import POLL_S, Late, Mailbox, Waiter
+from raft_actors.kv.calls import NEVER, POLL_S, Late, Mailbox, Waiter
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
@@ -44,13 +45,13 @@ T = TypeVar("T")
 
 
 class Subscription(Closing):
-    """The news under a prefix, for one thread or task. No wait goes beyond the deadline `until_s`."""
+    """The news under a prefix, for one thread or task. No wait goes beyond the deadline."""
 
     def __init__(
         self,
         waiter: Waiter,
         prefix: bytes,
-        until_s: float,
+        deadline: TimeLimit,
         *,
         since: int | None = None,
         silence_s: float = math.inf,
@@ -69,9 +70,9 @@ class Subscription(Closing):
         self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls
-        self._until_s = until_s
+        self._deadline = deadline
         self._silence_s = silence_s
-        self._answer_by_s = math.inf
+        self._answer_by = NEVER
         """When `try_call` gives up: `silence_s` after the first of its requests that have had no answer."""
         self._mailbox: Mailbox[Item]
         """Created by `begin`, because it belongs to the reader's event loop, which may not run yet."""
@@ -96,7 +97,7 @@ class Subscription(Closing):
         if self.is_stopped and not self._has_joined:
             raise InvalidArgument("this watch was closed and cannot be used again: start a new one with store.watch")
         self._require_open()
-        self._answer_by_s = math.inf  # an earlier wait may have been interrupted long ago
+        self._answer_by = NEVER  # an earlier wait may have been interrupted long ago
         if not self._has_joined:
             self._mailbox = self._waiter.mailbox()
             self.inbox.deliver = self._mailbox.put
@@ -130,7 +131,7 @@ class Subscription(Closing):
 
     async def call(self, request: Request[T]) -> T:
         """Sends a request that must end by the deadline."""
-        timeout_s = min(self._calls.timeout_s, self._calls.left_s(min(self._until_s, self._answer_by_s)))
+        timeout_s = min(self._calls.timeout_s, min(self._deadline, self._answer_by).next_timeout_s)
         return await self._waiter.call(request, timeout_s)
 
     async def try_call(self, request: Request[T]) -> T | None:
@@ -138,11 +139,11 @@ class Subscription(Closing):
 
         The hub cannot notice that silence: a store may answer the hub's calls, and no reads.
         """
-        self._answer_by_s = min(self._answer_by_s, self._calls.now_s() + self._silence_s)
+        self._answer_by = min(self._answer_by, self._calls.deadline(self._silence_s))
         try:
             result = await self.call(request)
         except ServiceUnavailable as failure:
-            if self._calls.now_s() < self._answer_by_s:
+            if not self._answer_by.has_passed:
                 return None
             silence = NoQuorum(
                 f"the store has not answered this watch's read of its keys for {self._silence_s:g} s: check the store "
@@ -150,7 +151,7 @@ class Subscription(Closing):
                 "silence_s if the store is only slow"
             )
             raise self._calls.shared.explained(silence) from failure
-        self._answer_by_s = math.inf
+        self._answer_by = NEVER
         return result
 
     async def receive(self) -> Delivery | None:
@@ -189,15 +190,14 @@ class Subscription(Closing):
     def _next_wait_s(self) -> float:
         """Seconds to wait for the next item. Raises `NoQuorum` if the store is silent, `Timeout` at the deadline."""
         self._require_open()
-        now_s = self._calls.now_s()
-        if now_s >= self._until_s:
+        if self._deadline.has_passed:
             late = Timeout(
                 "the change in the store that this call waited for did not happen in time: wait again, or raise "
                 "timeout_s",
                 outcome="not_done",
             )
             raise self._calls.shared.explained(late)
-        silent_s = min(self.inbox.hub.silent_s, now_s - self._joined_s)
+        silent_s = min(self.inbox.hub.silent_s, self._calls.now_s() - self._joined_s)
         if silent_s > self._silence_s and self._mailbox.is_empty():
             cause = f" ({pending})" if (pending := self.inbox.hub.pending) else ""
             silence = NoQuorum(
@@ -206,7 +206,7 @@ class Subscription(Closing):
                 "set to the version of the last change"
             )
             raise self._calls.shared.explained(silence)
-        return min(self._poll_s, self._until_s - now_s)
+        return min(self._poll_s, self._deadline.left_s)
 
     def _accept(self, item: Delivery | None) -> Delivery | None:
         """Counts the item as read, for flow control, and wakes the hub if the inbox is no longer full."""
@@ -247,8 +247,8 @@ class ReadSubscription(Subscription):
         return await self.call(request)
 
     async def until_fresh(self) -> list[News] | None:
-        until_s, timeout_s = self._until_s, min(self._calls.timeout_s, self._calls.left_s(self._until_s))
-        self._until_s = self._calls.now_s() + timeout_s
+        deadline, timeout_s = self._deadline, min(self._calls.timeout_s, self._deadline.next_timeout_s)
+        self._deadline = self._calls.deadline(timeout_s)
         self.inbox.call_timeout_s = timeout_s / 2  # leaves time to ask another member if one is frozen
         try:
             return await super().until_fresh()
@@ -260,7 +260,7 @@ class ReadSubscription(Subscription):
                 outcome="not_done",
             ) from None
         finally:
-            self._until_s = until_s
+            self._deadline = deadline
 
 
 class Notifications(Subscription):
@@ -271,7 +271,7 @@ class Notifications(Subscription):
         self,
         waiter: Waiter,
         name: bytes,
-        until_s: float,
+        deadline: TimeLimit,
         lease: HeldLease | None = None,
         since: int | None = None,
         check: Callable[[], object] | None = None,
@@ -282,7 +282,7 @@ class Notifications(Subscription):
         `since`: a write number that precedes every notification which the caller needs.
         `check`: called about every `POLL_S`. An exception from it ends the wait.
         """
-        super().__init__(waiter, WAIT_QUEUE + name, until_s, since=since)
+        super().__init__(waiter, WAIT_QUEUE + name, deadline, since=since)
         self._check = check
         self._lease = lease
         self._needs_refresh = since is None

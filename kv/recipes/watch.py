@@ -20,7 +20,6 @@ deadline.
 from __future__ import annotations
 
 import contextlib
-import math
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
@@ -28,9 +27,10 @@ from functools import partial
 from typing import Any, Final, Literal, Self
 
 from raft_actors.common.checks import plain
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.closing import Closing
 from raft_actors.errors import ClientClosed, ServiceUnavailable, Timeout
-from raft_actors.kv.calls import Waiter, discard_coroutine
+from raft_actors.kv.calls import NEVER, Waiter, discard_coroutine
 from raft_actors.kv.errors import HistoryGone, InvalidArgument
 from raft_actors.kv.protocol.commands import SCAN_LIMIT_DEFAULT
 from raft_actors.kv.protocol.encoded import Encoded, Versioned
@@ -85,7 +85,7 @@ class _Watch:
                 "current keys"
             )
         self._calls = waiter.calls
-        self._subscription = Subscription(waiter, encoded, math.inf, since=since, silence_s=silence_s)
+        self._subscription = Subscription(waiter, encoded, NEVER, since=since, silence_s=silence_s)
         self._tracker = _ChangeTracker(waiter.calls.requests, self._subscription)
         self._span = partial(waiter.calls.records.span, key=prefix, wait="watch wait")
         self._ready: deque[Change] = deque()
@@ -200,7 +200,7 @@ class PointInTimeRead:
 
     def __init__(self, waiter: Waiter, prefix: str) -> None:
         self._calls = waiter.calls
-        self._subscription = ReadSubscription(waiter, _encode_prefix(self._calls.requests, prefix), math.inf)
+        self._subscription = ReadSubscription(waiter, _encode_prefix(self._calls.requests, prefix), NEVER)
         self._tracker = _ChangeTracker(self._calls.requests, self._subscription)
         try:
             self._first_state = self._calls.run(self._tracker.begin())
@@ -231,7 +231,7 @@ class PointInTimeRead:
         self._subscription.close()
 
 
-async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bool], until_s: float) -> Any:
+async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bool], deadline: TimeLimit) -> Any:
     """Returns the key's first value that satisfies `predicate`; None stands for a missing key.
 
     The deadline ends the wait for a change, but never the wait for the store's answer. `Timeout` is raised only after a
@@ -240,8 +240,8 @@ async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bo
     """
     requests = waiter.calls.requests
     key, decode = requests.key(key), requests.decode if requests.allow_pickle else opened
-    with Subscription(waiter, key.encode(), until_s, is_one_key=True, poll_s=IDLE_S) as subscription:
-        wait = _ValueWait(waiter, subscription, key, until_s)
+    with Subscription(waiter, key.encode(), deadline, is_one_key=True, poll_s=IDLE_S) as subscription:
+        wait = _ValueWait(waiter, subscription, key, deadline)
         while True:
             for encoded in await wait.next_values():
                 value = None if encoded is None else decode(encoded)
@@ -257,11 +257,11 @@ async def wait_for_value(waiter: Waiter, key: str, predicate: Callable[[Any], bo
 class _ValueWait:
     """The values that one key takes until a deadline."""
 
-    def __init__(self, waiter: Waiter, subscription: Subscription, key: str, until_s: float) -> None:
+    def __init__(self, waiter: Waiter, subscription: Subscription, key: str, deadline: TimeLimit) -> None:
         self._waiter = waiter
         self._subscription = subscription
         self._key = key
-        self._until_s = until_s
+        self._deadline = deadline
         self._version: int | None = None
         """The version that was read last, 0 for a missing key; None: the key has not been read."""
         self._is_following = False
@@ -303,14 +303,14 @@ class _ValueWait:
         Retries through an outage until the deadline, and at least for the client's timeout.
         """
         calls = self._waiter.calls
-        give_up_s = max(self._until_s, calls.now_s() + calls.grace_s)
+        give_up = max(self._deadline, calls.deadline(calls.grace_s))
         while True:
-            self._is_over = calls.now_s() >= self._until_s
+            self._is_over = self._deadline.has_passed
             request = calls.requests.get_encoded((self._key,))
             try:
-                found = (await self._waiter.call(request, min(calls.timeout_s, calls.left_s(give_up_s))))[self._key]
+                found = (await self._waiter.call(request, min(calls.timeout_s, give_up.next_timeout_s)))[self._key]
             except ServiceUnavailable as failure:
-                if calls.now_s() + PAUSE_S >= give_up_s:
+                if calls.now_s() + PAUSE_S >= give_up.at_s:
                     failure.outcome = "not_done"
                     raise
                 await self._waiter.sleep(PAUSE_S)

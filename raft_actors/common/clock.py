@@ -72,7 +72,7 @@ class MonotonicClock:
 
 
 class TimeLimit:
-    """The deadline that the steps of one call share."""
+    """The deadline that the steps of one call share. Of several on one clock, `min` gives the earliest."""
 
     def __init__(self, timeout_s: float, now_s: Callable[[], float] | None = None) -> None:
         """The deadline is `timeout_s` seconds from now. `now_s` is the clock; by default the monotonic one."""
@@ -92,6 +92,15 @@ class TimeLimit:
     @property
     def has_passed(self) -> bool:
         return self._now_s() >= self.at_s
+
+    def shifted(self, seconds: float) -> TimeLimit:
+        """Returns a deadline that is so many seconds later, or earlier if they are negative."""
+        other = TimeLimit(0.0, self._now_s)
+        other.at_s = self.at_s + seconds
+        return other
+
+    def __lt__(self, other: TimeLimit) -> bool:
+        return self.at_s < other.at_s
 
 
 # -- waits between threads --------------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ def wait_until_none_is_due(store: Client, prefix: str, limit: TimeLimit) -> bool
 def _proves_none_due(store: Client, prefix: str, limit: TimeLimit) -> bool:
     """Scans the messages, and then checks the writes since the scan began. Returns False if a message is due, or if the
     subscription has missed writes, in which case `writes_so_far` returns None."""
-    with follow_writes(store, prefix, limit.at_s) as subscription:
+    with follow_writes(store, prefix, limit) as subscription:
         subscription.begin()
         if writes_so_far(store, subscription) is None:
             return False

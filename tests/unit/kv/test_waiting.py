@@ -72,7 +72,7 @@ class TestWaitingForAResult:
     def test_an_early_wake_up_does_not_shorten_the_wait(self) -> None:
         began_s = time.monotonic()
         with pytest.raises(waiting.Late):
-            run(THREAD.result(WakesEarly(), began_s + 0.2))
+            run(THREAD.result(WakesEarly(), THREAD.calls.deadline(0.2)))
         assert time.monotonic() >= began_s + 0.2
 
     def test_a_futures_own_timeout_error_is_raised(self) -> None:

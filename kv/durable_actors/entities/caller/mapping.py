@@ -69,13 +69,13 @@ class MapCall:
         """Starts the sender's thread, reports progress until that thread ends, and returns the rows' results. `waiter`:
         blocks for a caller in a thread, and awaits for a coroutine."""
         sender = self._sender
-        until_s = waiter.calls.until_s(timeout_s)
+        deadline = waiter.calls.deadline(timeout_s)
         try:
             with printed_progress(self._route.store.group, on_progress, self._progress(), self._progress) as report:
                 sending: Future[None] = submit_once(self._check_and_send)
-                await waiter.result(sending, until_s, check=lambda: report(self._progress()))
+                await waiter.result(sending, deadline, check=lambda: report(self._progress()))
                 report(self._progress())
-        except Late:  # `until_s` has passed
+        except Late:  # `deadline` has passed
             sender.stop()  # makes `statuses` and `results` final; rows that were sent still run
             raise self._error(Timeout, f"has not ended within {timeout_s:g} s") from None
         except BaseException as interruption:  # such as Ctrl-C, or a cancellation
