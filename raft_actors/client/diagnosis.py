@@ -14,7 +14,7 @@ from raft_actors.client.route import Route, ServerPace
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer, QueryDone, Uploading
-from raft_actors.protocol.rejections import AwaitingFirstSnapshot, InDoubt, MachineStopped
+from raft_actors.protocol.rejections import HUNG_CALL_ADVICE, AwaitingFirstSnapshot, InDoubt, MachineStopped
 
 
 class Diagnosis:
@@ -73,23 +73,33 @@ class Diagnosis:
         knows_leader = self._route.leader is not None
         # The longest reason is the leader's, which includes the error from the archive's bucket.
         reason = max(self._awaiting_first_snapshot.values(), key=len, default=None)
-        error_of = partial(outcomes.deadline_passed, now_ms=now_ms, leader_known=knows_leader, pending=reason)
         late = {call.member_id for call in open_calls if now_ms >= call.late_from_ms}
         unreachable = self._route.unreachable_leader(late, now_ms)
         recent = self._route.recent_leader(self._paces, now_ms)
         if unreachable and recent and recent.has_just_answered and recent.leader == unreachable.leader:
             unreachable = None
+        cause = self._cause_of_silence()
         error_of = partial(
-            error_of, in_doubt=self._leader_in_doubt is not None, unreachable=unreachable, group=self._group
+            outcomes.deadline_passed,
+            now_ms=now_ms,
+            leader_known=knows_leader,
+            pending=reason,
+            in_doubt=self._leader_in_doubt is not None,
+            unreachable=unreachable,
+            recent=None if cause else recent,
+            group=self._group,
         )
-        if not (self._machine_stopped or self.hung_call or self.ray_failure):  # each explains the leader's silence
-            error_of = partial(error_of, recent=recent)
         if kind is OperationKind.FLUSH and knows_leader and self._uploading is not None:
             error_of = partial(outcomes.not_flushed, cause=self._uploading.cause)
+        return error_of if cause is None else lambda operation: outcomes.with_sentence(error_of(operation), cause)
+
+    def _cause_of_silence(self) -> str | None:
+        """Returns a sentence on a stopped state machine, a method of a user's class that hangs, or a failure of Ray."""
         if self._machine_stopped is not None:
-            error_of = partial(outcomes.with_stopped_machine, error_of, self._machine_stopped)
-        elif self.hung_call is not None:
-            error_of = partial(outcomes.with_hung_call, error_of, self.hung_call)
-        elif self.ray_failure is not None:
-            error_of = partial(outcomes.with_ray_failure, error_of, self.ray_failure)
-        return error_of
+            return (
+                f"A member reports that {self._machine_stopped}. See that member's log, correct the class, shut the "
+                "store down with flush=False, and start it again"
+            )
+        if self.hung_call is not None:
+            return f"Also, {self.hung_call}; {HUNG_CALL_ADVICE}"
+        return self.ray_failure
