@@ -15,12 +15,13 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
+from raft_actors.client.sender import Servers
 from raft_actors.common.clock import monotonic_ms
 from raft_actors.core.entries import Command, Entry, Noop, Payload
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
@@ -36,7 +37,6 @@ from raft_actors.protocol.client_messages import (
     from_cluster,
 )
 from raft_actors.protocol.codec import join_fragments
-from raft_actors.sockets.server_link import NotSent
 
 EPOCH: Final = Epoch(bytes(16))
 """Identifies an applier's attachment to its peer. These appliers attach only once, so one value serves them all."""
@@ -108,7 +108,7 @@ class MemoryGroup:
             self.append(Noop())
 
 
-class MemoryServers:
+class MemoryServers(Servers):
     """The `Servers` of a `MemoryGroup`, which answer in the calling thread. Thread-safe."""
 
     def __init__(self, group: MemoryGroup) -> None:
@@ -154,31 +154,5 @@ class MemoryServers:
         """Confirms leadership for a watch, which always succeeds here."""
         done(True)
 
-    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
-        """Declines the client's fast path, in which a user's thread makes the call itself. Ctrl-C in that thread could
-        corrupt the state machine, so every call is left to the sender thread."""
-        raise NotSent
-
     def members(self) -> tuple[MemberId, ...]:
         return self.group.members
-
-    def on_change(self, changed: Callable[[], None]) -> None:
-        """The members never change."""
-
-    def request_refresh(self) -> None:
-        """The members never change."""
-
-    def recent_failure(self) -> None:
-        """No call goes through Ray."""
-
-    def reachable_at_exit(self) -> None:
-        """No call goes through Ray."""
-
-    def cached_handles(self) -> list[Any]:
-        return []
-
-    def handles(self, timeout_s: float) -> list[Any]:
-        return []
-
-    def close(self) -> None:
-        """The group outlives its clients."""

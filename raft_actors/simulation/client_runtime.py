@@ -10,6 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 
+from raft_actors.client.sender import Servers
 from raft_actors.common.clock import ClientRuntime, Step, TimedQueue, Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, UnsupportedEnvironment
@@ -20,7 +21,6 @@ from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.virtual_time import Caller
 from raft_actors.simulation.world import World
-from raft_actors.sockets.server_link import NotSent
 
 T = TypeVar("T")
 
@@ -178,8 +178,11 @@ class _SimulatedEvent(threading.Event):
         return self._time.wait_until(self.is_set, timeout)
 
 
-class SimulatedServers:
-    """The `Servers` of client/sender.py, for one client of a simulated world."""
+class SimulatedServers(Servers):
+    """The `Servers` of client/sender.py, for one client of a simulated world.
+
+    The fast path's call is left to `begin`, as on Ray under a fault. That takes no virtual time.
+    """
 
     def __init__(self, world: World, label: str) -> None:
         self._world = world
@@ -209,31 +212,6 @@ class SimulatedServers:
                     "never advance: sleep between the calls, or simulate with a client_ms above 0 in Durations"
                 )
         done(answer)
-
-    def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> NoReturn:
-        """Leaves the fast path's call to `begin`, as on Ray under a fault. That takes no virtual time."""
-        raise NotSent
-
-    def on_change(self, changed: Callable[[], None]) -> None:
-        """The members never change."""
-
-    def request_refresh(self) -> None:
-        """The members never change."""
-
-    def recent_failure(self) -> None:
-        """No call goes through Ray."""
-
-    def reachable_at_exit(self) -> None:
-        """No call goes through Ray."""
-
-    def cached_handles(self) -> list[Any]:
-        return []
-
-    def handles(self, timeout_s: float) -> list[Any]:
-        return []
-
-    def close(self) -> None:
-        """The world outlives its clients."""
 
 
 class TaskServers(SimulatedServers):
