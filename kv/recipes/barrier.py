@@ -30,7 +30,7 @@ from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, Conten
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.requests import StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
-from raft_actors.kv.recipes.handle import spanned
+from raft_actors.kv.recipes.handle import AsyncWithSettings, WithSettings, spanned
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.wait_queue import Acquisition, WaitQueue, one_timeout
 
@@ -130,7 +130,7 @@ def _leave(lease: HeldLease, position: WaitPosition) -> BarrierResult:
     return BarrierResult(position.before_count, position.cohort)
 
 
-class Barrier(_Barrier):
+class Barrier(_Barrier, WithSettings):
     """A barrier, from `store.barrier(name)`. Callers (parties) wait at it until all of them have arrived.
 
     When the last party arrives, every party confirms that it is still present. So a party that has given up is not
@@ -179,16 +179,6 @@ class Barrier(_Barrier):
 
     @blocking
     @checked()
-    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
-        """Returns the settings that the store has for this barrier, as a dict.
-
-        Args:
-            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
-        """
-        return await self._stored_settings(timeout_s)
-
-    @blocking
-    @checked()
     def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Deletes the stored number of parties. The next caller that passes `parties` sets it. Waiting parties remain.
 
@@ -201,11 +191,10 @@ class Barrier(_Barrier):
         return name_requests.forget(self._kind, self._name), timeout_s
 
 
-class AsyncBarrier(_Barrier):
+class AsyncBarrier(_Barrier, AsyncWithSettings):
     """A `Barrier` for coroutines."""
 
     _waiter_class = LoopWaiter
     wait = awaited(Barrier.wait)
     configure = awaited(Barrier.configure)
-    settings = awaited(Barrier.settings)
     delete = awaited(Barrier.delete)

@@ -30,7 +30,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
@@ -41,7 +41,7 @@ from raft_actors.kv.calls import NEVER, POLL_S, Late, LoopWaiter, Mailbox, Store
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
-from raft_actors.kv.recipes.handle import NamedHandle, spanned
+from raft_actors.kv.recipes.handle import AsyncWithSettings, NamedHandle, WithSettings, spanned
 
 ASK_AGAIN_S: Final = 1.0
 """The longest pause of the first waiter, in seconds, so that it notices a change of the settings."""
@@ -375,11 +375,8 @@ class _RateLimiter(NamedHandle):
         taker.asking = None
         return tokens_left
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._store, self._name), self._pickled_state()
 
-
-class RateLimiter(_RateLimiter):
+class RateLimiter(_RateLimiter, WithSettings):
     """A rate limiter, from `store.rate_limiter(name)`, shared by all processes.
 
     It is a token bucket, which gives out at most `burst + per_s * T` tokens in any T seconds. The callers in one
@@ -433,16 +430,6 @@ class RateLimiter(_RateLimiter):
 
     @blocking
     @checked()
-    async def settings(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> dict[str, Any]:
-        """Returns the settings that the store has for this limiter, as a dict. Defaults are not included.
-
-        Args:
-            timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
-        """
-        return await self._stored_settings(timeout_s)
-
-    @blocking
-    @checked()
     def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
         """Deletes the limiter from the store. The next `take` creates a full one, with its own object's settings.
 
@@ -455,11 +442,10 @@ class RateLimiter(_RateLimiter):
         return name_requests.forget(self._kind, self._name), timeout_s
 
 
-class AsyncRateLimiter(_RateLimiter):
+class AsyncRateLimiter(_RateLimiter, AsyncWithSettings):
     """A `RateLimiter` for coroutines."""
 
     _waiter_class = LoopWaiter
     take = awaited(RateLimiter.take)
     configure = awaited(RateLimiter.configure)
-    settings = awaited(RateLimiter.settings)
     delete = awaited(RateLimiter.delete)
