@@ -33,6 +33,7 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLimitExceeded, RayError, RayTaskError
 
+from raft_actors.client.sender import Servers
 from raft_actors.client.timeouts import finite_s
 from raft_actors.common.failures import describe
 from raft_actors.common.retry import Backoff
@@ -163,7 +164,7 @@ class _Server:
             self.link.close()
 
 
-class RayServers:
+class RayServers(Servers):
     """The servers of one group. Thread-safe."""
 
     def __init__(self, group: str, records: CallRecords, wire: Wire = DIRECT, likely_leader: int | None = None) -> None:
