@@ -160,6 +160,12 @@ def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
     return {key: [0, None] if each is None else [each.version, _raw(each.value)] for key, each in found.items()}
 
 
+def _changed_parts(changes: Mapping[str, Encoded | None], versions: Mapping[str, int]) -> Row | None:
+    if not _fits_in_a_row(changes):
+        return None
+    return {key: [versions.get(key), None if value is None else _raw(value)] for key, value in changes.items()}
+
+
 @dataclass(slots=True)
 class BatchRecord:
     """Columns of a put_many."""
@@ -172,15 +178,10 @@ class BatchRecord:
     def asked(self) -> Row:
         size = sum(value.size_bytes for value in self.values.values())
         lifetime = _common_lifetime(self.values, self.lease_id, self.ttl_ms)
-        return {"value_size": size, "parts": self._parts({}), **lifetime}
+        return {"value_size": size, "parts": _changed_parts(self.values, {}), **lifetime}
 
     def answered(self, result: bytes) -> Row:
-        return {"parts": self._parts(self.decode(result))}
-
-    def _parts(self, versions: Mapping[str, int]) -> Row | None:
-        if not _fits_in_a_row(self.values):
-            return None
-        return {key: [versions.get(key), _raw(value)] for key, value in self.values.items()}
+        return {"parts": _changed_parts(self.values, self.decode(result))}
 
 
 @dataclass(slots=True)
@@ -198,10 +199,10 @@ class CommitRecord:
     decode: Callable[[bytes], Committed]
 
     def asked(self) -> Row:
-        otherwise = self._parts(self.otherwise, {})
+        otherwise = _changed_parts(self.otherwise, {})
         return {
             "conditions": self._required(),
-            "parts": None if otherwise is None else self._parts(self.then, {}),
+            "parts": None if otherwise is None else _changed_parts(self.then, {}),
             "otherwise": otherwise or None,
             **_lifetime_columns(self.leased_keys, self.ttls_ms),
         }
@@ -211,7 +212,7 @@ class CommitRecord:
         return {
             "found": committed.held,
             "conditions": self._required() if committed.failed is None else self._refuted(committed.failed),
-            "parts": self._parts(self.then if committed.held else self.otherwise, committed.versions),
+            "parts": _changed_parts(self.then if committed.held else self.otherwise, committed.versions),
             "otherwise": None,
         }
 
@@ -222,11 +223,6 @@ class CommitRecord:
         """Returns the version that a key did not have, if that is why the condition with this index has failed."""
         kind, key, operand = self.conditions[failed]
         return {key: operand} if kind is ConditionKind.VERSION_IS else {}
-
-    def _parts(self, changes: Mapping[str, Encoded | None], versions: Mapping[str, int]) -> Row | None:
-        if not _fits_in_a_row(changes):
-            return None
-        return {key: [versions.get(key), None if value is None else _raw(value)] for key, value in changes.items()}
 
 
 @dataclass(slots=True)
