@@ -193,7 +193,7 @@ class AsyncWatch(_Watch):
         self.close()
 
 
-class PointInTimeRead:
+class PointInTimeRead(Closing):
     """Reads all keys under a prefix at one point in time. A scan, in contrast, reads each page at another time.
 
     The read is a context manager."""
@@ -224,10 +224,7 @@ class PointInTimeRead:
                     state[change.key] = change.value
         return state
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._subscription.close()
 
 

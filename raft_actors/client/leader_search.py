@@ -7,38 +7,43 @@ the kind `CONTACT`, and route.py keeps what their answers have shown.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
 
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.client.pending_operations import PendingOperations
 from raft_actors.client.route import REPEAT_MARGIN_MS, Route, ServerPace, TimeoutEstimator
-from raft_actors.client.timing import Searches, with_search_begun, with_search_ended
+from raft_actors.client.timing import Searches
 from raft_actors.core.types import MemberId
+from raft_actors.recording.schema import INT64_MAX
+
+SEARCHES_MAX: Final = 64
 
 
+@dataclass(eq=False)
 class LeaderSearch:
-    """One client's search for the leader. Used by one thread at a time."""
+    """One client's search for the leader. Used by one thread at a time. All arguments are the batcher's."""
 
-    def __init__(
-        self,
-        limits: ClientLimits,
-        route: Route,
-        timeouts: TimeoutEstimator,
-        paces: Mapping[MemberId, ServerPace],
-        contact: PendingOperations,
-        calls: Mapping[int, ServerCall],
-    ) -> None:
-        """All arguments are the batcher's: `contact` has the lookups' slots and backoff, and `calls` the open calls."""
-        self._limits, self._route, self._timeouts, self._paces = limits, route, timeouts, paces
-        self._contact, self._calls = contact, calls
-        self.is_active = False
-        """Whether any work was waiting for a leader when the batcher last looked for calls to send."""
-        self.history: Searches = ()
-        """The times of the latest searches, for the reports of ended operations."""
+    _limits: ClientLimits
+    _route: Route
+    _timeouts: TimeoutEstimator
+    _paces: Mapping[MemberId, ServerPace]
+    _contact: PendingOperations
+    """The lookups' slots and backoff."""
+    _calls: Mapping[int, ServerCall]
+    """The open calls."""
+    is_active: bool = False
+    """Whether any work was waiting for a leader when the batcher last looked for calls to send."""
+    history: Searches = ()
+    """The times of the latest searches, for the reports of ended operations."""
 
     def toggle(self, now_ns: int) -> None:
         """Begin a search, or end the active one."""
-        self.history = (with_search_ended if self.is_active else with_search_begun)(self.history, now_ns)
+        if self.is_active:
+            self.history = (self.history[0][0], now_ns), *self.history[1:]
+        else:
+            self.history = (now_ns, INT64_MAX), *self.history[: SEARCHES_MAX - 1]
         self.is_active = not self.is_active
 
     def members_to_ask(self, now_ms: int, least_ms: int) -> list[MemberId]:

@@ -8,22 +8,13 @@ Times are taken once for each batch, on the clock of the client's runtime. No de
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from raft_actors.protocol.client_messages import Done, QueryDone, SlowAttempt
-from raft_actors.recording.schema import INT64_MAX, Row
+from raft_actors.recording.schema import Row
 
 Searches: TypeAlias = tuple[tuple[int, int], ...]
 """When the client began and ended to look for the leader, in ns; the newest search first."""
-SEARCHES_MAX: Final = 64
-
-
-def with_search_begun(searches: Searches, now_ns: int) -> Searches:
-    return ((now_ns, INT64_MAX), *searches[: SEARCHES_MAX - 1])
-
-
-def with_search_ended(searches: Searches, now_ns: int) -> Searches:
-    return ((searches[0][0], now_ns), *searches[1:])
 
 
 class Timing(NamedTuple):
