@@ -22,6 +22,7 @@ from typing import Final
 
 from raft_actors.client.operation import OperationKind, RawRequest
 from raft_actors.common.checks import checked, number
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.process import repeating
 from raft_actors.errors import RaftActorsError, Timeout
 from raft_actors.kv.protocol.leases import encode_renew
@@ -153,10 +154,10 @@ class ManualClock:
     def _settle(self) -> None:
         """Waits for the due messages. One may send a message to any other alarm, so the rounds end when one has found
         no work."""
-        until_s, before = time.monotonic() + ANSWER_S, dict[Alarm, int]()
-        while time.monotonic() < until_s:
-            done = {alarm: alarm.settle(until_s) for alarm in self._alarms.copy()}
-            if done == before and time.monotonic() < until_s:
+        deadline, before = TimeLimit(ANSWER_S), dict[Alarm, int]()
+        while not deadline.has_passed:
+            done = {alarm: alarm.settle(deadline.at_s) for alarm in self._alarms.copy()}
+            if done == before and not deadline.has_passed:
                 return
             before = done
         raise Timeout(
@@ -186,8 +187,8 @@ def _adopt_grant(lease: HeldLease) -> None:
     The holder normally does that, and in real time has seconds for it. But this clock may advance an hour before the
     holder runs, for example because `advance` blocks the holder's event loop.
     """
-    until_s = time.monotonic() + ANSWER_S
-    while lease.phase is Phase.REQUESTED and lease in unsettled_leases() and time.monotonic() < until_s:
+    deadline = TimeLimit(ANSWER_S)
+    while lease.phase is Phase.REQUESTED and lease in unsettled_leases() and not deadline.has_passed:
         if (granting := lease.granting) is not None and granting.done():
             if granting.exception() is None and (granted := granting.result()) is not None:
                 lease.mark_granted(granted.lease_id)

@@ -21,7 +21,9 @@ from typing import Final
 import cloudpickle
 
 from raft_actors.application.machine import StateMachine
+from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import TIME_LIMIT, checked
+from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.testing.machine_runs import LOADING, Answers, EntryStart, MachineOutcome, MachinePlan
 
@@ -120,11 +122,11 @@ def reject_in_other_process(call: str) -> None:
 def _compare_runs(runs: _Runs, plan: MachinePlan) -> None:
     __tracebackhide__ = True
     first = runs.run(plan)
-    expected, next_second_s = first.answers[0], time.monotonic() + 1
+    expected, next_second = first.answers[0], TimeLimit(1)
 
     for member in OTHER_MEMBERS:
         if member == OTHER_MEMBERS[-1]:  # native code ignores the shifted clock, so let a real second pass
-            runs.sleep_until(next_second_s)
+            time.sleep(min(next_second, runs.deadline).left_s)
         runs.compare(expected, runs.run(plan, member).answers[0], "in another process", OTHER_PROCESS)
 
     advice = "Do not change the state in query(), for example by reading a defaultdict."
@@ -190,11 +192,8 @@ class _Runs:
 
     def __init__(self, name: str, timeout_s: float | None) -> None:
         self._name = name
-        self._timeout_s = float("inf") if timeout_s is None else timeout_s
-        self._deadline_s = time.monotonic() + self._timeout_s
-
-    def sleep_until(self, time_s: float) -> None:
-        time.sleep(max(0.0, min(time_s, self._deadline_s) - time.monotonic()))
+        self._timeout_s = limit_s(timeout_s)
+        self.deadline = TimeLimit(self._timeout_s)
 
     def run(self, plan: MachinePlan, member: int = 0) -> MachineOutcome:
         """`member` selects the hash seed, the clock and the time zone. The seeds are fixed, so a failure repeats."""
@@ -209,7 +208,7 @@ class _Runs:
                     [sys.executable, "-u", "-c", PROGRAM, plan_file, outcome_file, *sys.path],
                     env={**os.environ, **variables, NESTED: "1"},
                     stdin=subprocess.DEVNULL,
-                    timeout=self._deadline_s - time.monotonic(),
+                    timeout=self.deadline.left_s,
                     check=False,
                 )
             except subprocess.TimeoutExpired:

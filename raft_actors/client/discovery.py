@@ -14,6 +14,7 @@ from ray.exceptions import RayError
 
 from raft_actors._version import __version__
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
+from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
 from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of, unknown_store
 from raft_actors.network.names import faults_name, keeper_name, shell_command
@@ -76,14 +77,14 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
     Raises `UnknownStore`, `IncompatibleVersion`.
     """
     require_ray()
-    deadline_s = time.monotonic() + timeout_s
+    deadline = TimeLimit(timeout_s)
     while True:
         keeper = find_actor(keeper_name(group))
         if keeper is None and not members_with(group, "peer", "server"):
             raise unknown_store(group)
         if may_be_old and (earlier := _answers.get((connection(), keeper))) is not None:
             return earlier
-        left_s = deadline_s - time.monotonic()
+        left_s = deadline.left_s
         options: RunningOptions = {}
         if keeper is not None:
             with suppress(RayError):
@@ -135,10 +136,10 @@ def recorder_of(
     between must not go unrecorded, because the consistency check would misjudge a run that lacks that client's writes.
     So this function waits until the recorder has appeared.
     """
-    deadline_s = time.monotonic() + min(timeout_s, RECORDER_WAIT_S)
+    deadline = TimeLimit(min(timeout_s, RECORDER_WAIT_S))
     while running.get("record_dir", True):  # True: the keeper could not be asked
         # Waiting is pointless if the keeper expects no recorder any more, or could not be asked.
-        is_late = running.get("recorded", True) or time.monotonic() > deadline_s
+        is_late = running.get("recorded", True) or deadline.has_passed
         try:
             recorder = find_recorder(name, timeout_s, label=label)
         except RecorderUnreachable:  # the actor may be registered by name, but not be running yet

@@ -35,6 +35,7 @@ from ray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLim
 
 from raft_actors.client.sender import Servers
 from raft_actors.client.timeouts import finite_s
+from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import describe
 from raft_actors.common.retry import Backoff
 from raft_actors.core.types import MemberId
@@ -86,9 +87,9 @@ BEFORE_WRITE_AT_EXIT: Final[list[Callable[[], None]]] = []
 
 def call_local_server(group: str, kind: IpcKind, data: bytes, timeout_s: float) -> bool:
     """Calls one of the group's servers on this node, without Ray and without faults. Returns whether it answered."""
-    until_s = time.monotonic() + timeout_s
+    deadline = TimeLimit(timeout_s)
     for (its_group, _), address in _LOCAL_ADDRESSES.copy().items():
-        if its_group == group and (left_s := until_s - time.monotonic()) > 0:
+        if its_group == group and (left_s := deadline.left_s) > 0:
             with contextlib.suppress(NotSent):
                 return call_once(address, kind, data, left_s)
     return False

@@ -47,7 +47,7 @@ from raft_actors.client.operation_rows import client_name
 from raft_actors.client.ray_servers import BEFORE_WRITE_AT_EXIT, call_local_server
 from raft_actors.client.shared_client import close_at_exit, end_clients, has_unfinished_writes
 from raft_actors.client.spans import record_unfinished
-from raft_actors.common.clock import Wakeup
+from raft_actors.common.clock import TimeLimit, Wakeup
 from raft_actors.common.process import StallGauge
 from raft_actors.common.system import boot_id
 from raft_actors.errors import HeadUnreachable, RecorderUnreachable, UnsupportedEnvironment
@@ -471,12 +471,12 @@ def find_recorder(
     try:
         if (actor := find_actor(recorder_name(group))) is None:
             return None
-        until_s = time.monotonic() + (timeout_s := min(timeout_s, ANSWER_TIMEOUT_S))
+        deadline = TimeLimit(timeout_s := min(timeout_s, ANSWER_TIMEOUT_S))
         recorder = next((recorder for recorder in _recorders() if recorder.is_for(actor)), None)
         if recorder is None:
             recorder = RemoteRecorder(group, actor, *result_of(actor.join.remote(), timeout_s))
         if enrols:
-            recorder.enrol(label or client_name(), max(SEND_INTERVAL_S, until_s - time.monotonic()))
+            recorder.enrol(label or client_name(), max(SEND_INTERVAL_S, deadline.left_s))
         return recorder
     except ACTOR_ENDED:
         return None  # the run ended with its actor, and is marked incomplete
