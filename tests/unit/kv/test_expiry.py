@@ -104,6 +104,13 @@ class TestAKeyExpires:
             t.put("stays", 2)
         assert keys_after(store, clocks, 1) == ["stays"]
 
+    def test_in_a_transaction_a_delete_ends_the_expiry_of_a_put(self, store: kv.Client, clocks: Clocks) -> None:
+        with store.transaction() as t:
+            t.put("count", 5, ttl_s=1)
+            t.delete("count")
+            t.add(store.counter("count"))
+        assert keys_after(store, clocks, 1) == ["count"]
+
     def test_a_fence_guards_the_write(self, store: kv.Client, clocks: Clocks) -> None:
         with store.lock("lock") as held:
             store.put("k", 1, ttl_s=1, fence=held)
