@@ -24,7 +24,7 @@ from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
 from raft_actors.errors import ClientClosed, OperationError, Overloaded
 from raft_actors.kv.protocol.requests import StoreRequest
 from tests.support.application.builders import Journal
-from tests.support.client.world import FakeServers
+from tests.support.client.world import FakeServers, submit
 
 LONG_S = 30.0
 
@@ -38,7 +38,7 @@ def servers() -> FakeServers:
 def client(servers: FakeServers) -> Iterator[GroupClient]:
     """A client whose session is already open, so that the next command is sent at once."""
     given = GroupClient("test", servers, limits=ClientLimits(commands_max=2_000))
-    given.submit(b"first", LONG_S).result(LONG_S)
+    submit(given, b"first", LONG_S).result(LONG_S)
     yield given
     given.close()
 
@@ -251,7 +251,7 @@ class TestCancellation:
 
         asyncio.run(main())
         servers.group.elect(0)
-        assert client.submit(b"x", LONG_S).result(LONG_S) == b"1"
+        assert submit(client, b"x", LONG_S).result(LONG_S) == b"1"
         assert holds_no_capacity(client)
         client.close()
 
@@ -323,7 +323,7 @@ class TestCancellation:
             return said
 
         said = asyncio.run(main())
-        client.submit(b"last", LONG_S).result(LONG_S)
+        submit(client, b"last", LONG_S).result(LONG_S)
         sent = {command for command, note in said.items() if note == SENT}
         assert set(applied(servers)) == sent | {b"first", b"last"}
         assert len(applied(servers)) == len(sent) + 2
@@ -364,7 +364,7 @@ class TestALoopThatEnds:
         servers.holding = False
         while not servers._held.empty():
             servers.release()
-        assert int(client.submit(b"y", LONG_S).result(LONG_S)) > 1
+        assert int(submit(client, b"y", LONG_S).result(LONG_S)) > 1
         assert not any(task.done() for task in tasks)
         assert not client._deliveries._ended
         for task in tasks:
@@ -390,5 +390,5 @@ class TestALoopThatEnds:
         while len(reports) < 5:
             if not servers._held.empty():
                 servers.release()
-        assert client.submit(b"y", LONG_S).result(LONG_S)
+        assert submit(client, b"y", LONG_S).result(LONG_S)
         assert holds_no_capacity(client)

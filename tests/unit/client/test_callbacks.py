@@ -19,7 +19,7 @@ from raft_actors.client import futures
 from raft_actors.client.futures import Callbacks
 from raft_actors.client.sender import GroupClient
 from raft_actors.errors import TooManyCallbacks
-from tests.support.client.world import FakeServers
+from tests.support.client.world import FakeServers, query, submit
 
 LONG_S = 30.0
 
@@ -32,7 +32,7 @@ def servers() -> FakeServers:
 @pytest.fixture
 def client(servers: FakeServers) -> Iterator[GroupClient]:
     given = GroupClient("test", servers)
-    given.submit(b"first", LONG_S).result(LONG_S)
+    submit(given, b"first", LONG_S).result(LONG_S)
     yield given
     given.close()
 
@@ -62,7 +62,7 @@ def stuck(servers: FakeServers, client: GroupClient) -> Iterator[Stuck]:
 def attach(servers: FakeServers, client: GroupClient, *each: Callable[[Future[bytes]], object]) -> Future[bytes]:
     """Submits an operation, attaches the callbacks, and only then lets the operation finish."""
     servers.holding = True
-    future = client.submit(b"x", LONG_S)
+    future = submit(client, b"x", LONG_S)
     for callback in each:
         future.add_done_callback(callback)
     servers.release()
@@ -81,7 +81,7 @@ def test_an_exception_in_a_callback_is_only_logged(
 
     attach(servers, client, leave, lambda future: called.put(future.result()))
     assert called.get(timeout=LONG_S) == b"2"
-    assert client.submit(b"y", LONG_S).result(LONG_S) == b"3"
+    assert submit(client, b"y", LONG_S).result(LONG_S) == b"3"
     assert "leave raised" in caplog.text
     assert f"{kind.__name__}: of a user" in caplog.text
     assert not client.closed
@@ -90,10 +90,10 @@ def test_an_exception_in_a_callback_is_only_logged(
 @pytest.mark.usefixtures("stuck")
 def test_a_blocked_callback_delays_no_operation(client: GroupClient) -> None:
     async def awaited() -> bytes:
-        return await asyncio.wait_for(asyncio.wrap_future(client.submit(b"z", LONG_S)), LONG_S)
+        return await asyncio.wait_for(asyncio.wrap_future(submit(client, b"z", LONG_S)), LONG_S)
 
-    assert client.submit(b"y", LONG_S).result(LONG_S) == b"3"
-    assert client.query(b"?", LONG_S).result(LONG_S)
+    assert submit(client, b"y", LONG_S).result(LONG_S) == b"3"
+    assert query(client, b"?", LONG_S).result(LONG_S)
     assert asyncio.run(awaited()) == b"4", "a coroutine waits by a callback, too"
 
 
@@ -114,7 +114,7 @@ def test_callbacks_run_in_the_order_in_which_futures_finish(
 
 
 def test_a_callback_added_to_a_finished_future_runs_at_once(client: GroupClient) -> None:
-    future = client.submit(b"x", LONG_S)
+    future = submit(client, b"x", LONG_S)
     future.result(LONG_S)
     called: list[str] = []
     future.add_done_callback(lambda _: called.append(threading.current_thread().name))
@@ -134,7 +134,7 @@ def test_a_late_callback_waits_for_the_futures_earlier_callbacks(servers: FakeSe
 def test_close_waits_for_queued_callbacks(servers: FakeServers, client: GroupClient) -> None:
     called: list[object] = []
     servers.answering = False
-    client.submit(b"x", LONG_S).add_done_callback(called.append)
+    submit(client, b"x", LONG_S).add_done_callback(called.append)
     client.close(LONG_S)
     assert len(called) == 1
 

@@ -36,7 +36,7 @@ from raft_actors.sockets import server_link
 from tests.support.application.builders import Journal
 from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line
 from tests.support.client.sockets import NearServers
-from tests.support.client.world import FakeServers, Rig
+from tests.support.client.world import FakeServers, Rig, submit
 from tests.support.kv.watched import WatchedServers
 from tests.support.peer.running import wait_for
 
@@ -176,7 +176,7 @@ class TestALoneCaller:
 
     def test_a_direct_call_does_not_overtake_an_earlier_future(self, caller: Caller) -> None:
         with mock.patch.object(caller.client, "_wake"):  # the sender has not got the processor yet
-            caller.client.submit(b"first", TIMEOUT_S)
+            submit(caller.client, b"first", TIMEOUT_S)
         caller.put()
         assert caller.applied[-2] == b"first"
 

@@ -29,7 +29,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock
 from tests.support import error_cases
-from tests.support.client.world import FakeGroup, FakeServers
+from tests.support.client.world import FakeGroup, FakeServers, submit
 
 # these tests fork on purpose
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -129,10 +129,10 @@ def test_the_child_of_an_unconnected_parent_is_told_to_call_ray_init() -> None:
 def test_waiting_for_a_parents_pending_operation_raises_in_the_child() -> None:
     servers = FakeServers()
     caller = GroupClient("test", servers)
-    ended = caller.submit(b"x", LONG_S)
+    ended = submit(caller, b"x", LONG_S)
     assert ended.result(LONG_S) == b"1"
     servers.answering = False
-    pending = caller.submit(b"x", LONG_S)
+    pending = submit(caller, b"x", LONG_S)
     assert in_a_child(ended.result) == str(b"1")
     assert in_a_child(pending.result) == in_a_child(pending.exception) == "FORKED_PROCESS"
     caller.close()

@@ -15,7 +15,7 @@ import pytest
 
 from raft_actors.client.futures import Callbacks, DecodedFuture, _needs_lock
 from tests.support.client.interrupts import LONG_S, at_each_line, client
-from tests.support.client.world import FakeServers
+from tests.support.client.world import FakeServers, submit
 
 
 def pending() -> DecodedFuture[bytes]:
@@ -70,7 +70,7 @@ def test_while_a_thread_waits_a_signal_handler_may_call_and_wait() -> None:
 
         def handler() -> None:
             try:
-                given.submit(b"x", LONG_S).result(5.0)
+                submit(given, b"x", LONG_S).result(5.0)
             except TimeoutError:
                 pytest.fail("the sender waits for the thread that waits for it")
 

@@ -27,6 +27,7 @@ from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 from raft_actors.sockets.server_link import NotSent
 from tests.support.client.links import Link
+from tests.support.client.world import query
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0
@@ -216,7 +217,7 @@ class TestCalls:
         if is_argument:
             handle.query.remote = mock.Mock(side_effect=OutOfDiskError("Local disk is full"))
         with closing(GroupClient("g", servers)) as client:
-            error = client.query(b"", 0.5).exception(LONG_S)
+            error = query(client, b"", 0.5).exception(LONG_S)
             of_a_wait = client.explained(Timeout("a lock's wait has ended"))
         for text in map(str, (error, of_a_wait)):
             assert text.count("Ray has failed a call to member 0 (OutOfDiskError: Local disk is full") == 1
@@ -225,7 +226,7 @@ class TestCalls:
     def test_an_error_does_not_blame_ray_for_a_server_that_restarts(self, servers: RayServers) -> None:
         server(servers).handle.query = FakeMethod(ActorUnavailableError("restarting", None))
         with closing(GroupClient("g", servers)) as client:
-            assert "no leader was found within" in (text := str(client.query(b"", 0.1).exception(LONG_S)))
+            assert "no leader was found within" in (text := str(query(client, b"", 0.1).exception(LONG_S)))
         assert "Ray" not in text
 
     def test_a_call_never_waits_for_the_lock(self, ray: FakeRay, servers: RayServers) -> None:

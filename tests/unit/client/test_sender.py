@@ -24,7 +24,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, OperationError, Overloaded, Timeout
 from tests.support.application.builders import Journal
 from tests.support.client.interrupts import LONG_S, at_each_line, client, ctrl_c_at_each_line
-from tests.support.client.world import FakeGroup, FakeServers
+from tests.support.client.world import FakeGroup, FakeServers, query, submit
 from tests.support.peer.running import wait_for
 
 
@@ -37,9 +37,9 @@ def failure(future: Future[bytes]) -> OperationError:
 class TestFutures:
     def test_a_future_holds_the_state_machines_result(self) -> None:
         with client(FakeServers()) as group_client:
-            assert group_client.submit(b"a", LONG_S).result(LONG_S) == b"1"
-            assert group_client.query(b"?", LONG_S).result(LONG_S) == b"?:a"
-            assert group_client.query(b"?", LONG_S, linearizable=False).result(LONG_S) == b"?:a"
+            assert submit(group_client, b"a", LONG_S).result(LONG_S) == b"1"
+            assert query(group_client, b"?", LONG_S).result(LONG_S) == b"?:a"
+            assert query(group_client, b"?", LONG_S, linearizable=False).result(LONG_S) == b"?:a"
 
     @pytest.mark.long
     def test_pending_futures_need_no_threads(self) -> None:
@@ -47,7 +47,7 @@ class TestFutures:
         servers.answering = False
         with client(servers) as group_client:
             before = set(threading.enumerate())
-            futures = [group_client.submit(b"%d" % i, LONG_S) for i in range(1_000)]
+            futures = [submit(group_client, b"%d" % i, LONG_S) for i in range(1_000)]
             assert set(threading.enumerate()) <= before
             assert not any(future.done() for future in futures)
         assert len(wait(futures, LONG_S).done) == 1_000
@@ -56,7 +56,7 @@ class TestFutures:
         servers = FakeServers()
         servers.group.elect(9)
         with client(servers) as group_client:
-            future = group_client.submit(b"a", LONG_S)
+            future = submit(group_client, b"a", LONG_S)
             assert servers.refresh_requested.wait(LONG_S)
             servers.group.elect(0)
             assert future.result(LONG_S) == b"1"
@@ -64,13 +64,13 @@ class TestFutures:
     def test_a_future_can_be_awaited(self) -> None:
         async def main() -> bytes:
             with client(FakeServers()) as group_client:
-                return await asyncio.wrap_future(group_client.submit(b"a", LONG_S))
+                return await asyncio.wrap_future(submit(group_client, b"a", LONG_S))
 
         assert asyncio.run(main()) == b"1"
 
     def test_a_future_cannot_be_cancelled(self) -> None:
         with client(FakeServers()) as group_client:
-            future = group_client.submit(b"a", LONG_S)
+            future = submit(group_client, b"a", LONG_S)
             assert not future.cancel()
             assert future.result(LONG_S) == b"1"
 
@@ -78,20 +78,20 @@ class TestFutures:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as group_client:
-            error = failure(group_client.submit(b"a", 0.02))
+            error = failure(submit(group_client, b"a", 0.02))
         assert isinstance(error, OperationError)
 
     def test_a_future_fails_at_its_deadline_if_no_server_is_found(self) -> None:
         servers = FakeServers(FakeGroup(size=0))
         with client(servers) as group_client:
-            error = failure(group_client.submit(b"a", 0.02))
+            error = failure(submit(group_client, b"a", 0.02))
         assert error.outcome == "not_done"
 
     def test_a_waiting_operation_proceeds_as_soon_as_servers_are_found(self) -> None:
         servers = FakeServers()
         members, servers.group.members = servers.group.members, ()
         with client(servers) as group_client:
-            future = group_client.submit(b"a", LONG_S)
+            future = submit(group_client, b"a", LONG_S)
             wait_for(lambda: not group_client._inbox)
             servers.group.members = members
             servers.changed()
@@ -101,14 +101,14 @@ class TestFutures:
     def test_an_unanswered_read_raises_timeout(self) -> None:
         servers = FakeServers()
         with client(servers) as group_client:
-            group_client.query(b"?", LONG_S).result(LONG_S)
+            query(group_client, b"?", LONG_S).result(LONG_S)
             servers.answering = False
-            assert isinstance(failure(group_client.query(b"?", 0.5)), Timeout)
+            assert isinstance(failure(query(group_client, b"?", 0.5)), Timeout)
 
     @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), -float("inf"), 86_401, "5", None, True])
     def test_an_invalid_timeout_is_rejected(self, timeout_s: float) -> None:
         with client(FakeServers()) as group_client, pytest.raises(ConfigError, match="timeout_s"):
-            group_client.submit(b"a", timeout_s)
+            submit(group_client, b"a", timeout_s)
 
 
 class TestManyThreads:
@@ -119,7 +119,7 @@ class TestManyThreads:
 
             def work(worker: int) -> None:
                 for step in range(100):
-                    group_client.submit(b"%d.%d" % (worker, step), LONG_S).result(LONG_S)
+                    submit(group_client, b"%d.%d" % (worker, step), LONG_S).result(LONG_S)
 
             threads = [threading.Thread(target=work, args=(worker,)) for worker in range(50)]
             for thread in threads:
@@ -133,7 +133,7 @@ class TestManyThreads:
     def test_concurrent_commands_share_batches(self) -> None:
         group = FakeGroup()
         with client(FakeServers(group)) as group_client:
-            for future in [group_client.submit(b"%d" % i, LONG_S) for i in range(500)]:
+            for future in [submit(group_client, b"%d" % i, LONG_S) for i in range(500)]:
                 future.result(LONG_S)
         assert len(group.batches) < 100
         assert sum(size for _, size in group.batches) >= 500
@@ -153,11 +153,11 @@ class TestReentrancy:
                 self.itself = self
 
             def __del__(self) -> None:
-                last_words.put(group_client.submit(b"from the grave", LONG_S))
+                last_words.put(submit(group_client, b"from the grave", LONG_S))
 
         def leave_garbage() -> None:
             Garbage()
-            last_words.put(group_client.submit(b"a", LONG_S))
+            last_words.put(submit(group_client, b"a", LONG_S))
 
         last_words: queue.SimpleQueue[Future[bytes]] = queue.SimpleQueue()
         group_client = GroupClient("test", FakeServers(), runtime=CollectingClock())
@@ -170,16 +170,16 @@ class TestReentrancy:
             numbers = iter(range(2, 1_000))
 
             def handler() -> None:
-                assert group_client.submit(b"x", 5.0).result(5.0) == b"%d" % next(numbers)
+                assert submit(group_client, b"x", 5.0).result(5.0) == b"%d" % next(numbers)
 
-            group_client.submit(b"x", LONG_S).result(LONG_S)
-            lines = at_each_line(handler, lambda: group_client.query(b"?", LONG_S).result(LONG_S))
+            submit(group_client, b"x", LONG_S).result(LONG_S)
+            lines = at_each_line(handler, lambda: query(group_client, b"?", LONG_S).result(LONG_S))
             assert lines > 20
 
     def test_the_next_call_works_after_ctrl_c_at_any_line(self) -> None:
 
         def ask() -> bytes:
-            return group_client.query(b"?", LONG_S).result(LONG_S)
+            return query(group_client, b"?", LONG_S).result(LONG_S)
 
         with client(FakeServers(), ClientLimits(queries_max=2)) as group_client:
             assert ctrl_c_at_each_line(ask, ask) >= 20
@@ -226,7 +226,7 @@ class TestBounds:
         servers = FakeServers()
         servers.answering = False
         with client(servers, ClientLimits(commands_max=3)) as group_client:
-            futures = [group_client.submit(b"a", LONG_S) for _ in range(4)]
+            futures = [submit(group_client, b"a", LONG_S) for _ in range(4)]
             error = failure(futures[-1])
             assert isinstance(error, Overloaded)
             assert error.outcome == "not_done"
@@ -236,8 +236,8 @@ class TestBounds:
         servers = FakeServers()
         servers.answering = False
         with client(servers, ClientLimits(commands_max=1, queries_max=1)) as group_client:
-            group_client.submit(b"a", LONG_S)
-            first, second = group_client.query(b"a", LONG_S), group_client.query(b"a", LONG_S)
+            submit(group_client, b"a", LONG_S)
+            first, second = query(group_client, b"a", LONG_S), query(group_client, b"a", LONG_S)
             assert isinstance(failure(second), Overloaded)
             assert not first.done()
 
@@ -245,13 +245,13 @@ class TestBounds:
         servers = FakeServers()
         servers.answering = False
         with client(servers, ClientLimits(waiting_bytes_max=10)) as group_client:
-            group_client.submit(b"12345678", LONG_S)
-            assert isinstance(failure(group_client.submit(b"123", LONG_S)), Overloaded)
+            submit(group_client, b"12345678", LONG_S)
+            assert isinstance(failure(submit(group_client, b"123", LONG_S)), Overloaded)
 
     def test_finished_operations_free_their_capacity(self) -> None:
         with client(FakeServers(), ClientLimits(commands_max=1, waiting_bytes_max=5)) as group_client:
             for _ in range(5):
-                group_client.submit(b"12345", LONG_S).result(LONG_S)
+                submit(group_client, b"12345", LONG_S).result(LONG_S)
 
 
 class TestClose:
@@ -259,14 +259,14 @@ class TestClose:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as group_client:
-            futures = [group_client.submit(b"a", LONG_S), group_client.query(b"?", LONG_S)]
+            futures = [submit(group_client, b"a", LONG_S), query(group_client, b"?", LONG_S)]
         assert [type(failure(future)) for future in futures] == [ClientClosed] * 2
         assert servers.closed
 
     def test_operations_after_close_are_rejected(self) -> None:
         with client(FakeServers()) as group_client:
             pass
-        error = failure(group_client.submit(b"a", LONG_S))
+        error = failure(submit(group_client, b"a", LONG_S))
         assert isinstance(error, ClientClosed)
         assert error.outcome == "not_done"
 
@@ -274,7 +274,7 @@ class TestClose:
     def test_operations_that_race_with_close_all_finish(self) -> None:
         def submit_until_closed(group_client: GroupClient, futures: list[Future[bytes]]) -> None:
             while not group_client.closed and len(futures) < 4_000:  # closing may be slow on a busy machine
-                futures.append(group_client.submit(b"a", LONG_S))
+                futures.append(submit(group_client, b"a", LONG_S))
 
         for _ in range(20):
             futures: list[Future[bytes]] = []
@@ -292,7 +292,7 @@ class TestClose:
 
     def test_close_in_a_callback_does_not_deadlock(self) -> None:
         with client(FakeServers()) as group_client:
-            future = group_client.submit(b"a", LONG_S)
+            future = submit(group_client, b"a", LONG_S)
             future.add_done_callback(lambda _: group_client.close())
             future.result(LONG_S)
 
@@ -305,7 +305,7 @@ class TestClose:
                 raise kind("a fault of ours")
 
         with client(Broken()) as group_client:
-            error = failure(group_client.submit(b"a", LONG_S))
+            error = failure(submit(group_client, b"a", LONG_S))
             assert isinstance(error, ClientClosed)
             assert error.outcome == "unknown"
         assert "the sender failed" in caplog.text
@@ -316,7 +316,7 @@ class TestObserve:
     def test_the_observer_gets_result_and_report_before_the_future_finishes(self) -> None:
         seen: list[tuple[Result, OperationReport]] = []
         with client(FakeServers()) as group_client:
-            group_client.submit(b"a", LONG_S, observe=lambda *told: seen.append(told)).result(LONG_S)
+            submit(group_client, b"a", LONG_S, observe=lambda *told: seen.append(told)).result(LONG_S)
         assert seen == [(b"1", OperationReport(attempts=1, server=0, leader=0, term=1))]  # type: ignore[arg-type]
 
     def test_the_observer_gets_failures_and_rejections(self) -> None:
@@ -325,7 +325,7 @@ class TestObserve:
         servers.answering = False
         with client(servers, ClientLimits(queries_max=1)) as group_client:
             for _ in range(2):
-                group_client.query(b"a", LONG_S, observe=lambda result, report: seen.append(result))
+                query(group_client, b"a", LONG_S, observe=lambda result, report: seen.append(result))
         assert [type(result) for result in seen] == [Overloaded, ClientClosed]
 
     @pytest.mark.parametrize("kind", [ValueError, SystemExit])
@@ -336,6 +336,6 @@ class TestObserve:
             raise kind("observer")
 
         with client(FakeServers()) as group_client:
-            assert group_client.submit(b"a", LONG_S, observe=broken).result(LONG_S) == b"1"
-            assert group_client.submit(b"b", LONG_S).result(LONG_S) == b"2"
+            assert submit(group_client, b"a", LONG_S, observe=broken).result(LONG_S) == b"1"
+            assert submit(group_client, b"b", LONG_S).result(LONG_S) == b"2"
         assert "recording an operation failed" in caplog.text

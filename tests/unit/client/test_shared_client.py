@@ -15,7 +15,7 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import ClientClosed
 from raft_actors.protocol.client_messages import decode_submit
-from tests.support.client.world import FakeGroup, FakeServers
+from tests.support.client.world import FakeGroup, FakeServers, submit
 
 LONG_S = 30.0
 
@@ -105,7 +105,7 @@ class TestFork:
         group.client_ids = set()
         shared = SharedClient("a", lambda: GroupClient("a", FakeServers(group)))
         parent = shared.get()
-        parent.submit(b"x", LONG_S).result(LONG_S)
+        submit(parent, b"x", LONG_S).result(LONG_S)
         reader, writer = os.pipe()
         child = os.fork()
         if child == 0:
@@ -113,7 +113,7 @@ class TestFork:
             try:
                 group.client_ids.clear()
                 mine = shared.get()
-                mine.submit(b"x", LONG_S).result(LONG_S)
+                submit(mine, b"x", LONG_S).result(LONG_S)
                 os.write(writer, b"".join(group.client_ids))
                 status = 0 if mine is not parent else 2
             finally:
@@ -125,4 +125,4 @@ class TestFork:
         assert len(ids) == 16
         assert {ids} != group.client_ids
         assert shared.get() is parent
-        assert parent.submit(b"x", LONG_S).result(LONG_S) == b"2"
+        assert submit(parent, b"x", LONG_S).result(LONG_S) == b"2"
