@@ -34,7 +34,7 @@ class Endpoint:
     ) -> None:
         """The arguments are those of `kv.Client`. Raises `ConfigError` for an invalid name, and like `backend_of`."""
         self.backend = RAY
-        if not runtime.is_simulated:
+        if make_client is None or runtime is REAL:  # a client with its own sender and clock needs no backend
             call = "kv.Client" if is_store else "raft_actors.Group"
             self.backend = backend_of(call, name if is_store and make_client is None else None)
             name = self.backend.name_of(check_group(name))

@@ -65,8 +65,8 @@ class Subscription(Closing):
         `is_one_key`: whether `prefix` is a whole key, and matches no longer keys.
         `poll_s`: seconds between checks for events that do not wake the reader: a silent store, or a lost lease.
         """
-        if thread_guard.reject is not None and not waiter.calls.runtime.is_simulated:
-            thread_guard.reject()
+        if thread_guard.reject is not None:
+            thread_guard.reject(waiter.calls.runtime)
         self._poll_s = poll_s
         self._waiter = waiter
         self._calls = waiter.calls

@@ -121,8 +121,7 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
         elif isinstance(part, ray.ObjectRef | ActorHandle):
             reject("a ref or an actor of a real Ray")
         elif isinstance(part, _CLIENTS):
-            if not requester_of(part).runtime.is_simulated:
-                reject_real_client()
+            reject_real_client(requester_of(part).runtime)
             connect = copier(part)
             self.parts.append(lambda worker: connect(worker.process))
         else:
