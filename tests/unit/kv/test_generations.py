@@ -288,3 +288,8 @@ class TestAHandleOrANumber:
         assert store.get("a", consistency=consistency) == "lost"
         reset_store()
         assert store.get("a", consistency=consistency) is None
+
+
+def test_a_stores_flush_is_never_shed(store: kv.Client) -> None:
+    """It waits for the bucket, so failing it early would make room for nothing."""
+    assert not store._requests.flush().is_sheddable
