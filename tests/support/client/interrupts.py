@@ -5,12 +5,14 @@ from __future__ import annotations
 import linecache
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, cast
 
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.sender import GroupClient
+from raft_actors.client.operation import OperationKind, RawRequest
+from raft_actors.client.sender import GroupClient, Observe
 from tests.support.client.world import FakeServers
 
 LONG_S = 30.0
@@ -78,3 +80,14 @@ def ctrl_c_at_each_line(call: Callable[[], object], then: Callable[[], object], 
             then()
         else:
             return count
+
+
+def submit(client: GroupClient, command: bytes, timeout_s: float, *, observe: Observe | None = None) -> Future[bytes]:
+    return client.begin(RawRequest(command), timeout_s, observe)
+
+
+def query(
+    client: GroupClient, request: bytes, timeout_s: float, *, linearizable: bool = True, observe: Observe | None = None
+) -> Future[bytes]:
+    kind = OperationKind.READ if linearizable else OperationKind.STALE
+    return client.begin(RawRequest(request, kind), timeout_s, observe)

@@ -12,7 +12,6 @@ import random
 import threading
 import time
 from collections.abc import Callable, Collection
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -24,8 +23,7 @@ from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import SessionLimits
 from raft_actors.client.batcher import Batcher
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.operation import Operation, OperationKind, OperationReport, RawRequest, Result, ServerCall
-from raft_actors.client.sender import GroupClient, Observe
+from raft_actors.client.operation import Operation, OperationKind, OperationReport, Result, ServerCall
 from raft_actors.core.types import DirectoryId, MemberId, Term, WriteClass
 from raft_actors.kv.testing.group import EPOCH, MemoryGroup, MemoryServers
 from raft_actors.protocol.application_messages import (
@@ -334,14 +332,3 @@ def attempt_at(call: ServerCall) -> tuple[int, Batch]:
 
 def submits(rig: Rig) -> list[ServerCall]:
     return [call for call in rig.calls if call.kind is OperationKind.COMMAND]
-
-
-def submit(client: GroupClient, command: bytes, timeout_s: float, *, observe: Observe | None = None) -> Future[bytes]:
-    return client.begin(RawRequest(command), timeout_s, observe)
-
-
-def query(
-    client: GroupClient, request: bytes, timeout_s: float, *, linearizable: bool = True, observe: Observe | None = None
-) -> Future[bytes]:
-    kind = OperationKind.READ if linearizable else OperationKind.STALE
-    return client.begin(RawRequest(request, kind), timeout_s, observe)

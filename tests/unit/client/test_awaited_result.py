@@ -24,7 +24,8 @@ from raft_actors.client.sender import NOT_SENT, SENT, GroupClient, Observe
 from raft_actors.errors import ClientClosed, OperationError, Overloaded
 from raft_actors.kv.protocol.requests import StoreRequest
 from tests.support.application.builders import Journal
-from tests.support.client.world import FakeServers, submit
+from tests.support.client.interrupts import submit
+from tests.support.client.world import FakeServers
 
 LONG_S = 30.0
 

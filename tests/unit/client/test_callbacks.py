@@ -19,7 +19,8 @@ from raft_actors.client import futures
 from raft_actors.client.futures import Callbacks
 from raft_actors.client.sender import GroupClient
 from raft_actors.errors import TooManyCallbacks
-from tests.support.client.world import FakeServers, query, submit
+from tests.support.client.interrupts import query, submit
+from tests.support.client.world import FakeServers
 
 LONG_S = 30.0
 

@@ -34,9 +34,9 @@ from raft_actors.protocol.client_messages import decode_query
 from raft_actors.recording.recorder import RowBuffer
 from raft_actors.sockets import server_link
 from tests.support.application.builders import Journal
-from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line
+from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line, submit
 from tests.support.client.sockets import NearServers
-from tests.support.client.world import FakeServers, Rig, submit
+from tests.support.client.world import FakeServers, Rig
 from tests.support.kv.watched import WatchedServers
 from tests.support.peer.running import wait_for
 

@@ -29,7 +29,8 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.recording.fingerprints import Fingerprinter
 from raft_actors.recording.recorder import RunClock
 from tests.support import error_cases
-from tests.support.client.world import FakeGroup, FakeServers, submit
+from tests.support.client.interrupts import submit
+from tests.support.client.world import FakeGroup, FakeServers
 
 # these tests fork on purpose
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")

@@ -14,8 +14,8 @@ from functools import partial
 import pytest
 
 from raft_actors.client.futures import Callbacks, DecodedFuture, _needs_lock
-from tests.support.client.interrupts import LONG_S, at_each_line, client
-from tests.support.client.world import FakeServers, submit
+from tests.support.client.interrupts import LONG_S, at_each_line, client, submit
+from tests.support.client.world import FakeServers
 
 
 def pending() -> DecodedFuture[bytes]:

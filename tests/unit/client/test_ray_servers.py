@@ -26,8 +26,8 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 from raft_actors.sockets.server_link import NotSent
+from tests.support.client.interrupts import query
 from tests.support.client.links import Link
-from tests.support.client.world import query
 from tests.support.peer.running import wait_for
 
 LONG_S = 30.0

@@ -15,7 +15,8 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import ClientClosed
 from raft_actors.protocol.client_messages import decode_submit
-from tests.support.client.world import FakeGroup, FakeServers, submit
+from tests.support.client.interrupts import submit
+from tests.support.client.world import FakeGroup, FakeServers
 
 LONG_S = 30.0
 
