@@ -149,9 +149,9 @@ class _Backlog:
 class _Takers:
     """The calls of this process that want tokens of one limiter, in order of arrival. Thread-safe."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.backlog = _Backlog(settings)
+        self.backlog = _Backlog({})
         self._takers: OrderedDict[_Taker, None] = OrderedDict()
         self._numbers = itertools.count()
         self._is_scarce = False
@@ -159,9 +159,11 @@ class _Takers:
         self.level_requests: OrderedDict[_Taker, float] = OrderedDict()
         """The takers that wait for the current level, each with the time of its request. Oldest first."""
 
-    def join(self, taker: _Taker) -> None:
+    def join(self, taker: _Taker, settings: Settings) -> None:
         """Appends the taker. It may ask at once if it is alone, or if no taker has been rejected."""
         with self.lock:
+            if not self._takers:  # or it would matter whether the garbage collector has freed the last empty queue
+                self.backlog = _Backlog(settings)
             taker.number = next(self._numbers)
             self._takers[taker] = None
             taker.may_ask = not self._is_scarce or len(self._takers) == 1
@@ -256,9 +258,9 @@ class _RateLimiter(NamedHandle):
         name_requests.take(self._name, count, self._declared())  # bad input is rejected before it waits
         await self._adopt("per_s", self._answer_s(deadline))
         taker = _Taker(plain(count), deadline, timeout_s != 0, self._waiter.mailbox())
-        takers = _takers.setdefault((self._calls.store_key, self._name), _Takers(self._known_settings()))
+        takers = _takers.setdefault((self._calls.store_key, self._name), _Takers())
         try:
-            takers.join(taker)
+            takers.join(taker, self._known_settings())
             takers.record_success(taker, await self._contend(taker, takers), self._calls.now_s())
         except BaseException:  # not `finally`: Ctrl-C may come within `leave`
             takers.leave(taker)

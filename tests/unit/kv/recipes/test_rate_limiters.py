@@ -180,3 +180,16 @@ def test_all_names_are_listed(store: kv.Client, monkeypatch: pytest.MonkeyPatch)
     assert asyncio.run(store.aio.rate_limiter("b").delete())
     assert [named.name for named in asyncio.run(store.aio.names())] == ["a", "c", "d"]
     assert store.rate_limiter("b").settings() == {}
+
+
+def test_an_empty_wait_queue_that_is_not_yet_collected_is_like_a_new_one(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the garbage collector decides when a waiter reads the settings, and a seed gives several runs."""
+    monkeypatch.setattr(rate_limiter, "_takers", {})  # keeps every queue
+    limiter = store.rate_limiter("x", per_s=0.001, burst=2)
+    limiter.take()
+    [takers] = rate_limiter._takers.values()
+    unread_s, takers.backlog.read_s = takers.backlog.read_s, 1.0
+    limiter.take()
+    assert takers.backlog.read_s == unread_s
