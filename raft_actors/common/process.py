@@ -61,15 +61,17 @@ def niceness() -> int:
 def in_thread(name: str, call: Callable[[], T]) -> Future[T]:
     """Runs `call` in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
     result: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            result.set_result(call())
-        except BaseException as failure:  # the caller gets it
-            result.set_exception(failure)
-
-    threading.Thread(target=run, name=name, daemon=True).start()
+    threading.Thread(target=settle, args=(call, result), name=name, daemon=True).start()
     return result
+
+
+def settle(job: Callable[[], T], future: Future[T]) -> None:
+    """Runs the job, and gives its result or exception to the future."""
+    try:
+        future.set_result(job())
+    except BaseException as failure:  # `future.result()` raises it again
+        future.set_exception(failure)
+        del future  # the exception's traceback holds this frame
 
 
 def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every_s: float, times: int) -> None:

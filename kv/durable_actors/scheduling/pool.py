@@ -13,6 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, TypeAlias, TypeVar
 
+from raft_actors.common.process import settle
+
 T = TypeVar("T")
 
 IDLE_S: Final = 2.0
@@ -136,12 +138,3 @@ class WorkerPool:
             with contextlib.suppress(RuntimeError):  # no thread can start, so the jobs wait for an existing one
                 self._grow_for(len(self._jobs))
             return job
-
-
-def settle(job: Callable[[], T], future: Future[T]) -> None:
-    """Runs the job, and gives its result or exception to the future."""
-    try:
-        future.set_result(job())
-    except BaseException as failure:  # `future.result()` raises it again
-        future.set_exception(failure)
-        del future  # the exception's traceback holds this frame

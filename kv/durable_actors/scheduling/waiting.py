@@ -21,8 +21,9 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, Protocol
 
+from raft_actors.common.process import settle
 from raft_actors.kv.durable_actors import cpython
-from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool, settle
+from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.store import run
 
 
