@@ -132,7 +132,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "reducers_of",  # whether a class has a rule
     "is_compared",  # whether the user has silenced the warning about a class
     "PICKLE_METHODS",  # whether a class pickles itself
-    "attributes_of",  # what such a pickle may have lost
+    "attributes_of",  # all attributes, whether a pickle has them or not
     "reject_mapped_array",  # an array in a file is no state
     "memory_of",  # fingerprints a tensor
     "references_of",  # finds the frames that share a block

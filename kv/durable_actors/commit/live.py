@@ -54,7 +54,7 @@ from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, saved_attributes
+from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects import discarding, resources
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
@@ -62,6 +62,7 @@ from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
 from raft_actors.kv.durable_actors.state.warnings.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.warnings.id_keys import IdKeyCheck
+from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.durable_actors.store_handles import OwnStore
 
 AUTOSAVE_S: Final = 1.0
@@ -258,7 +259,7 @@ class LiveObject:
         built in a new process. The answer is cached, because finding it walks through all attributes."""
         if self.resource_attributes.names or any(thread.is_alive() for thread in self._threads.running):
             return True
-        saved = all_attributes(self.actor)
+        saved = attributes_of(self.actor)
         unsaved = [saved.pop(name, None) for name in self._settings.transient]
         return discarding.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.kept_alive])
 
@@ -276,7 +277,7 @@ class LiveObject:
     def has_held_lock(self) -> bool:
         """Whether a `threading` lock is held: one that the last dirty check has met, or a transient attribute. If so, a
         sync method keeps the actor's mutex while it waits for a commit (calls/progress.py)."""
-        return self._primitives.has_met_held_lock or any(map(is_held, all_attributes(self.actor).values()))
+        return self._primitives.has_met_held_lock or any(map(is_held, attributes_of(self.actor).values()))
 
     # -- who has changed what -----------------------------------------------------------------------------------------
 
@@ -437,7 +438,7 @@ class LiveObject:
     def _changes_only_signals(self, changes: Changes) -> bool:
         """Whether only the queues and events of threads have changed. That deserves no warning: a thread has to use
         them outside `kv.atomic`, because it could not wait for them inside."""
-        attributes = all_attributes(self.actor)
+        attributes = attributes_of(self.actor)
         signals = {name for name, value in attributes.items() if kind_of(value) is TypeKind.THREAD_SIGNAL}
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 

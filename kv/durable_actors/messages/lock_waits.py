@@ -26,9 +26,9 @@ from typing import Final, TypeAlias, TypeVar
 
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
 from raft_actors.kv.durable_actors.state.warnings.differences import decides_its_pickle
+from raft_actors.kv.durable_actors.store import attributes_of
 
 T = TypeVar("T")
 Task: TypeAlias = asyncio.Task[object]
@@ -148,7 +148,7 @@ def _attributes_not_fully_saved(live: LiveObject) -> Iterator[object]:
     """Yields the attributes that may hold a lock which no dirty check has seen: the transient ones, and those where a
     `__getstate__` may have left a lock out."""
     saved_names = set(live.saved_names)
-    for name, value in all_attributes(live.actor).items():
+    for name, value in attributes_of(live.actor).items():
         if name not in saved_names or type(value) is asyncio.Lock or decides_its_pickle(value):
             yield value
 

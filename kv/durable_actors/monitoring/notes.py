@@ -18,8 +18,8 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import ActorNotes, LoggedWarning
 from raft_actors.kv.durable_actors.process import advice
-from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE, all_attributes
-from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.kv.durable_actors.state.changes.attributes import WHOLE
+from raft_actors.kv.durable_actors.store import attributes_of, unreserved
 
 WARNINGS_KEPT: Final = 20
 TEXT_CHARACTERS_MAX: Final = 1000
@@ -58,7 +58,7 @@ class NotesWriter:
         cls: type[object] = type(live.actor)
         has_getstate = cls.__getstate__ is not object.__getstate__
         reasons = {}
-        for name in sorted(all_attributes(live.actor).keys() - saved):
+        for name in sorted(attributes_of(live.actor).keys() - saved):
             if name in self._transient:
                 reasons[name] = "listed in transient="
             elif name in live.resource_attributes.names:

@@ -31,9 +31,9 @@ from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.process.advice import warn_once
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.objects.kinds import FROZEN, RESOURCES, TypeKind, imported, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, reachable, saved_parts
+from raft_actors.kv.durable_actors.store import attributes_of
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 _HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)
@@ -140,7 +140,7 @@ class HolderSearch:
         """Returns the unsaved attributes, the tasks and the threads: for each, a description and the objects to walk
         from."""
         holders: list[tuple[str, list[object]]] = []
-        for name, value in all_attributes(self._live.actor).items():
+        for name, value in attributes_of(self._live.actor).items():
             if name in saved:
                 continue
             if name in self._live.resource_attributes.names:  # the attribute holds only resources, such as an executor
@@ -278,7 +278,7 @@ def _ids_referenced_from_outside(actor: object, created: dict[str, Any], parts: 
     # Two more places refer to each attribute's value: `CreatedState.attributes` (versions.py), from which the dict
     # `created` was selected, and the actor itself.
     explained.update(map(id, created.values()))
-    explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
+    explained.update(id(value) for name, value in attributes_of(actor).items() if name in created)
     # `outside_references` counts all references to a part, except that of the dict `parts`.
     return {
         part_id

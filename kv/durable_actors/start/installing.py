@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, warn_
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
 from raft_actors.kv.durable_actors.start.versions import CreatedState
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes, set_attributes
+from raft_actors.kv.durable_actors.state.changes.attributes import set_attributes
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.discarding import releases_something
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
@@ -37,6 +37,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import RESOURCES, TypeKin
 from raft_actors.kv.durable_actors.state.objects.parts import reachable, saved_among
 from raft_actors.kv.durable_actors.state.objects.ray_handles import replace_dead
 from raft_actors.kv.durable_actors.state.objects.resources import ResourceAttributes
+from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.durable_actors.stored_names import EndedTask
 
 SEARCHED_OBJECTS_MAX: Final = 1000
@@ -60,7 +61,7 @@ class StateInstaller:
         self._live = live
         self._class_name = type(live.actor).__name__
         self._has_setstate = hasattr(type(live.actor), "__setstate__")
-        self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
+        self.in_place: Final = InPlaceLoad(_without(attributes_of(live.actor), transient))
         """Has the `originals` by name. Its `resolve` pairs a loaded primitive with an original, and its `fill` then
         gives each paired original the loaded contents."""
         # The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
@@ -263,7 +264,7 @@ class StateInstaller:
         if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
             self.in_place.fill()
             resource_names = self._live.resource_attributes.names
-            resources = {name: value for name, value in all_attributes(actor).items() if name in resource_names}
+            resources = {name: value for name, value in attributes_of(actor).items() if name in resource_names}
             set_attributes(actor, resources | attributes, self.created.attributes)
         else:  # a thread that polls a queue must find the other attributes loaded
             set_attributes(actor, attributes, self.created.attributes)

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from ray import cloudpickle
 
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
+from raft_actors.kv.durable_actors.store import attributes_of
 
 OUTLINE_PATHS_MAX: Final = 20_000
 OUTLINE_ITEMS_MAX: Final = 500
@@ -129,7 +129,7 @@ def _state_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | Non
 
 
 def _attributes_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]]:
-    one, other = all_attributes(left), all_attributes(right)
+    one, other = attributes_of(left), attributes_of(right)
     if one.keys() != other.keys():
         return [(".__dict__", one, other)]
     return [(f".{name}", one[name], other[name]) for name in one]
@@ -153,7 +153,7 @@ def outline(actor: object, paths_max: int = OUTLINE_PATHS_MAX) -> dict[str, str]
     """Returns a short text for each path, such as {"self.done": "a list of 1", "self.done[0]": "'a'"}. Short paths
     come first."""
     texts: dict[str, str] = {}
-    pending = deque((f"self.{name}", value) for name, value in all_attributes(actor).items())
+    pending = deque((f"self.{name}", value) for name, value in attributes_of(actor).items())
     seen: dict[int, object] = {id(actor): actor}
     while pending and len(texts) < paths_max:
         path, value = pending.popleft()
@@ -174,7 +174,7 @@ def _text(value: Any) -> str:
 def _parts(value: Any) -> Iterator[tuple[str, Any]]:
     # The insides of these packages' objects describe the process, and differ after every restart.
     if type(value).__module__.partition(".")[0] not in ("ray", "raft_actors", "asyncio", "threading", "logging"):
-        yield from ((f".{name}", part) for name, part in all_attributes(value).items())
+        yield from ((f".{name}", part) for name, part in attributes_of(value).items())
     if isinstance(value, Mapping):
         yield from ((f"[{_SHORT.repr(key)}]", part) for key, part in value.items())
     elif isinstance(value, _SEQUENCES):

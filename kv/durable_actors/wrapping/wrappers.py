@@ -55,8 +55,7 @@ from raft_actors.kv.durable_actors.start.crashes import CrashHistory
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.start.succession import ActorSuccession, chosen_key
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
-from raft_actors.kv.durable_actors.store import run
+from raft_actors.kv.durable_actors.store import attributes_of, run
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.durable_actors.wrapping import ray_methods, slots
 from raft_actors.kv.durable_actors.write_behind.answering_early import WriteBehindInstance
@@ -334,7 +333,7 @@ async def _start(
         init=init,
         args=args,
         kwargs=kwargs,
-        preset=all_attributes(facade),  # what the object has before `__init__`, as from `__new__`
+        preset=attributes_of(facade),  # what the object has before `__init__`, as from `__new__`
         key=chosen_key(settings, process, args, kwargs),
     )
     reference = _track_facade(facade)

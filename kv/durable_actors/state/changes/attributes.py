@@ -41,11 +41,6 @@ def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any
     return {WHOLE: state}
 
 
-def all_attributes(actor: object) -> dict[str, Any]:
-    """Returns the object's attributes, whether they are saved or not."""
-    return dict(_merged(object.__getstate__(actor)) or {})
-
-
 def _merged(state: Any) -> Any:
     """Joins the default state of an object with slots, a pair of its `__dict__` and its slots, into one dict."""
     match state:

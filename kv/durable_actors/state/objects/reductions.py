@@ -33,7 +33,6 @@ from typing import Any, Final, Protocol
 
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.lists import List, inner_table
-from raft_actors.kv.durable_actors.state.changes.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.changes.pieces import PieceFile, Pieces
 from raft_actors.kv.durable_actors.state.objects import ended, pandas_blocks, ray_handles, resources
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceReducer
@@ -53,7 +52,7 @@ from raft_actors.kv.durable_actors.state.objects.views import (
 )
 from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.warnings.removed_attributes import Watched, is_watched, watch
-from raft_actors.kv.durable_actors.store import IN_DEFINITION, Reducer, Rejected, options_of, reducers_of
+from raft_actors.kv.durable_actors.store import IN_DEFINITION, Reducer, Rejected, attributes_of, options_of, reducers_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
@@ -254,7 +253,7 @@ def _reduce_primitive(obj: Any, writing: Writing) -> Any:
     queue of threads (`THREAD_SIGNAL`) needs no rule for that, because it consists of locks and plain values."""
     if writing.number_of is not None:  # only the attributes are loaded during a start
         if writing.in_place is None:
-            writing.in_place = InPlaceReducer(all_attributes(writing.codec.actor), writing.codec.primitives)
+            writing.in_place = InPlaceReducer(attributes_of(writing.codec.actor), writing.codec.primitives)
         reduction = writing.in_place.reduce(obj)
         if reduction is not None:
             return reduction
