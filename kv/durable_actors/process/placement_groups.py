@@ -37,7 +37,7 @@ def is_alive(group: Any) -> bool:
 
 
 @head_timeout()
-def _remove(group_id: str) -> None:
+def remove(group_id: str) -> None:
     """Removes the group. `ask_head` and `head_timeout` bound the wait for Ray's head node."""
     ask_head(lambda: ray.util.remove_placement_group(actor_internals.placement_group_with(group_id)))
 
@@ -61,7 +61,7 @@ class InitGroups:
             yield
             return
         while INIT_GROUP_IDS:
-            _remove(INIT_GROUP_IDS[-1])
+            remove(INIT_GROUP_IDS[-1])
             INIT_GROUP_IDS.pop()  # only now, so that a failed removal is tried again
         with actor_internals.watching_placement_groups(self._note):
             yield

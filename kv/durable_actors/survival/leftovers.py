@@ -12,11 +12,10 @@ import time
 from typing import Final
 
 import ray
-from ray.util.placement_group import PlacementGroup
 
 from raft_actors.errors import ConfigError, RaftActorsError, Timeout
 from raft_actors.kv import shutdown
-from raft_actors.kv.durable_actors.process import actor_internals
+from raft_actors.kv.durable_actors.process import actor_internals, placement_groups
 from raft_actors.kv.durable_actors.store import CRASH_TEST_PREFIX
 from raft_actors.kv.durable_actors.survival.probe import monitor_name
 from raft_actors.network import ray_internals
@@ -37,11 +36,7 @@ def clear_job(job_id: str) -> None:
             time.sleep(0.02)
         for group_id, row in ask_head(ray.util.placement_group_table).items():
             if group_id.endswith(job_id) and row["state"] != "REMOVED":  # the id ends with the id of the creator's job
-                _remove_placement_group(ray.PlacementGroupID(bytes.fromhex(group_id)))
-
-
-def _remove_placement_group(group_id: ray.PlacementGroupID) -> None:
-    ask_head(lambda: ray.util.remove_placement_group(PlacementGroup(group_id)))
+                placement_groups.remove(group_id)
 
 
 def _end(actor_id: str, is_detached: bool) -> bool:
