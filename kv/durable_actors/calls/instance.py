@@ -39,7 +39,7 @@ from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.checkpoint import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
+from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, CallEvents
 from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, StreamProgress
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
@@ -226,7 +226,7 @@ class DurableInstance(ObjectLifecycle):
     ) -> bool:
         """Waits for the call's last checkpoint, and returns whether it was committed. Either way, `call.commit` then
         says what the store holds of this run, and no longer changes."""
-        call.measured.awaits_commit()
+        call.measured.enter(COMMIT)
         began_s = time.monotonic()
         is_committed = await hooks.wait_for_commit(waiter, live, checkpoint)
         if self.process.takes_one_call_at_a_time():

@@ -44,7 +44,8 @@ class CallEvents:
         """The call is a repeat, and gets the ending of its first run."""
 
     def enter(self, phase: int) -> None:
-        """The call enters a phase, such as `RUN` when the body begins, or `WAIT` when the body has to wait."""
+        """The call enters a phase, such as `RUN` when the body begins, `WAIT` when the body has to wait, or `COMMIT`
+        when the call waits for its last checkpoint."""
 
     def body_ended(self) -> None:
         """The body has returned or raised, and the dirty check follows."""
@@ -55,9 +56,6 @@ class CallEvents:
 
     def answers_early(self) -> None:
         """With write-behind: the call does not wait for its commit."""
-
-    def awaits_commit(self) -> None:
-        """The call waits for its last checkpoint."""
 
     def undone(self) -> None:
         """The commit has failed, and the store is not known to hold any part of the call."""
@@ -133,9 +131,6 @@ class CallMeasurement(CallEvents):
 
     def answers_early(self) -> None:
         self.is_write_behind = True
-
-    def awaits_commit(self) -> None:
-        self.enter(COMMIT)
 
     def undone(self) -> None:
         self.written = None
