@@ -161,17 +161,9 @@ class HostStatus(NamedTuple):
     """Why the host loads no entity, as the rest of a sentence about the host. None: its class is the deployed one."""
 
     def encode(self) -> list[Any]:
-        return [
-            self.generation,
-            self.actor,
-            self.live,
-            self.overdue,
-            self.failing,
-            self.notes.encode(self.actor),
-            self.hanging,
-            self.overloaded,
-            self.class_mismatch,
-        ]
+        """Returns the fields in their order, so add a new field last."""
+        values = self._asdict() | {"notes": self.notes.encode(self.actor)}
+        return list(values.values())
 
     @staticmethod
     def decode(value: Any) -> HostStatus | None:
