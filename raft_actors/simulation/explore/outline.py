@@ -33,8 +33,8 @@ class Outline:
     writes: list[Write] = field(default_factory=list)
     crash_points: dict[tuple[int, str], object] = field(default_factory=dict)
     """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
-    missed_crash_points: dict[str, Place] = field(default_factory=dict)
-    """By task: a line between two changes of the outside world, at which it does not wait."""
+    missed_crash_points: dict[str, Place | None] = field(default_factory=dict)
+    """By task: a line that changes the outside world, in a turn with two such changes."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -78,9 +78,10 @@ class _Watcher:
             self._outline.crash_points[self._elapsed_us - ago_us, label] = line
 
     def _note_turn(self, task: str) -> None:
-        if not self._is_done and len(self._outside.places) > 1:
-            self._outline.missed_crash_points.setdefault(task, self._outside.places[0])
-        if (effects := (self._sim._ray.call_count, self._outside.read())) != self._effects:
+        self._outside.check()
+        if not self._is_done and len(places := self._outside.places) > 1:
+            self._outline.missed_crash_points.setdefault(task, places[0] or places[1])
+        if (effects := (self._sim._ray.call_count, self._outside.state)) != self._effects:
             self._effects = effects
             self._sim._time.after(1, self._note_crash_point, task)
 

@@ -15,27 +15,27 @@ from types import FrameType
 from typing import Any, Final
 
 from raft_actors.simulation.places import Place, is_users
-from raft_actors.simulation.tasks.variables import Variables
+from raft_actors.simulation.tasks.variables import FUNCTION_ATTRIBUTES, Variables
 
-CHECKS_PER_LINE: Final = 3
-"""In one turn. Each check pickles the outside world, which would make a long loop slow."""
+CHECKS_PER_STEP: Final = 3
+"""From one line to another, in one turn. Each check pickles the outside world, which would make a long loop slow."""
 
 
 class OutsideChanges:
-    """A call of an outside object's own method counts as one change."""
+    """A line counts as one change, and so does a call of an outside object's own method."""
 
     def __init__(self, outside: Mapping[int, object]) -> None:
         self._outside = outside
 
-    def read(self) -> object:
-        return Variables({}).read(self._outside) if self._outside else None
-
     def begin_turn(self) -> None:
-        self._state, self._visits = self.read(), Counter[Place]()
-        methods = (each for thing in self._outside.values() for _, each in inspect.getmembers_static(thing))
-        self._methods = {each.__code__ for each in methods if inspect.isfunction(each)}
-        self.places: list[Place] = []
-        """For each change in this turn: the line that ran next, or the last line of a function."""
+        self.state, self._steps = self._read(), Counter[object]()
+        members = [each for thing in self._outside.values() for _, each in inspect.getmembers_static(thing)]
+        wrappers = [each for each in members if type(each) in (staticmethod, classmethod, property)]
+        members += [getattr(each, name, None) for each in wrappers for name in FUNCTION_ATTRIBUTES]
+        self._methods = {each.__code__ for each in members if inspect.isfunction(each)}
+        self._line: Place | None = None
+        self.places: list[Place | None] = []
+        """The line of each change in this turn; None for the line at which the turn has begun."""
 
     def trace(self, frame: FrameType, event: str, _: object) -> Any:
         """For `sys.settrace`."""
@@ -44,8 +44,19 @@ class OutsideChanges:
             or any(each.f_code in self._methods for each, _ in traceback.walk_stack(frame))
         ):
             return None
-        self._visits[place := Place(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name)] += 1
-        if self._visits[place] <= CHECKS_PER_LINE and (state := self.read()) != self._state:
-            self._state = state
-            self.places.append(place)
+        line = Place(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name)
+        self._steps[self._line, line] += 1
+        if self._steps[self._line, line] <= CHECKS_PER_STEP:
+            self.check()
+        self._line = line
         return self.trace
+
+    def check(self) -> None:
+        """Must also follow each turn, whose last line may have made a change before it waits."""
+        if (state := self._read()) != self.state:
+            self.state = state
+            self.places.append(self._line)
+
+    def _read(self) -> object:
+        """A method may use a `functools.cache`, which belongs to its process and not to the outside world."""
+        return Variables({}, counts_caches=False).read(self._outside) if self._outside else None

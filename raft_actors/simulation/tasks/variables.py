@@ -8,6 +8,7 @@ emails would pass in silence.
 from __future__ import annotations
 
 import functools
+import inspect
 import itertools
 import pickle
 import sys
@@ -15,7 +16,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from importlib.util import find_spec
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, GeneratorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from ray.actor import ActorClass
@@ -27,16 +28,20 @@ from raft_actors.simulation.places import is_users
 from raft_actors.simulation.threads import this_thread
 
 CHANGED: Final = (
-    "a task has changed {}, which survives a crash only in a simulation: keep that state in an actor, or get it from "
-    "a function with functools.cache. If it stands for the outside world, pass the object or its module to sim.outside"
+    "a task has changed {}, which survives a crash only in a simulation: change a copy, keep that state in an actor, "
+    "or get it from a function with functools.cache. If it stands for the outside world, pass the object or its module "
+    "to sim.outside"
 )
+FUNCTION_ATTRIBUTES: Final = ("__func__", "fget", "fset")
+"""Where a static method, a class method and a property keep their functions."""
 _CACHE: Final[Any] = type(functools.cache(len))
 
 
 class Variables(pickle.Pickler):
     """Compares hashes of pickles, because a pickler reads large tables quickly, and skips what its memo holds."""
 
-    def __init__(self, outside: Mapping[int, object]) -> None:
+    def __init__(self, outside: Mapping[int, object], *, counts_caches: bool = True) -> None:
+        self._counts_caches = counts_caches
         self._outside, self._hash, self._hashes = outside, sha256(), dict[tuple[str, int], bytes]()
         super().__init__(SimpleNamespace(write=lambda data: self._hash.update(data)), protocol=4)  # noqa: PLW0108
         self._roots: list[object] = []
@@ -49,7 +54,8 @@ class Variables(pickle.Pickler):
 
     def watch(self, label: str, function: object, arguments: tuple[object, ...]) -> None:
         """The object of a method counts as an argument. A function's closure belongs to the scenario."""
-        passed = function, getattr(function, "__self__", None), *arguments
+        passed = [function, *arguments]
+        passed += [each.__self__ for each in passed if isinstance(each, MethodType)]
         values = [each for each in passed if not isinstance(each, FunctionType | MethodType | functools.partial)]
         self._arguments.append((f"an argument of the task {label!r}", 0, values))
         self._roots += passed
@@ -98,9 +104,11 @@ class Variables(pickle.Pickler):
         if issubclass(kind, RemoteFunction | ActorClass):  # `Till.count += 1` sets an attribute of the latter
             return [kind, {name: each for name, each in vars(thing).items() if not name.startswith("_")}]
         if kind in (staticmethod, classmethod, property, itertools.count):  # these cannot be pickled
-            return [repr(thing), *(getattr(thing, name, None) for name in ("__func__", "fget", "fset"))]
+            return [repr(thing), *(getattr(thing, name, None) for name in FUNCTION_ATTRIBUTES)]
         if kind is _CACHE:
-            return [thing.__wrapped__, thing.cache_info().currsize]
+            return [thing.__wrapped__, self._counts_caches and thing.cache_info().currsize]
+        if kind is GeneratorType:
+            return [id(thing), inspect.getgeneratorstate(thing)]
         package = str(kind.__module__).partition(".")[0]
         is_container = issubclass(kind, Collection) and package not in ("ray", "raft_actors")
         if is_container or package in sys.stdlib_module_names or is_users(kind):

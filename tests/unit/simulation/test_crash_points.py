@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 import time
@@ -51,6 +52,11 @@ class Teller:
     def add(self, *keys: str) -> None:
         for key in keys:
             kv.connect(timeout_s=None).counter(key).add()
+
+
+@functools.cache
+def greeting() -> str:
+    return "hello"
 
 
 class TestCrashPoints:
@@ -210,6 +216,56 @@ class TestCrashPoints:
             assert len(mail.sent) == 3
 
         assert explore(scenario, members=1, runs=6)["crash_points_tried"] >= 1
+
+    @pytest.mark.parametrize("kind", ["in the line that waits", "late in a loop"])
+    def test_no_second_change_is_overlooked(self, kind: str) -> None:
+        def in_the_line_that_waits(todo: list[int]) -> None:
+            todo.pop()
+            kv.connect(timeout_s=None).put("a", todo.pop())
+
+        def late_in_a_loop(todo: list[int]) -> None:
+            for number in range(20):
+                if number in (10, 11):
+                    todo.pop()
+                _ = number
+            kv.connect(timeout_s=None).get("a")
+
+        work = late_in_a_loop if kind == "late in a loop" else in_the_line_that_waits
+        with pytest.raises(ConfigError, match=f"twice without waiting, near .*, in {work.__name__}"):
+            explore(lambda sim: sim.gather(sim.task(work, sim.outside([0] * 50))), members=1, runs=1)
+
+    @pytest.mark.parametrize("call", ["class method", "setter", "method with a cache"])
+    def test_every_kind_of_method_is_one_change(self, call: str) -> None:
+        def scenario(sim: Sim) -> None:
+            def work(mail: Any) -> None:
+                kv.connect(timeout_s=None).get("a")
+                greeting()
+                if call == "setter":
+                    mail.latest = "hello"
+                else:
+                    mail.send() if call == "class method" else mail.greet()
+
+            class Mail:
+                sent, ids = set[str](), set[int]()
+
+                @classmethod
+                def send(cls) -> None:
+                    cls.sent.add("hello")
+                    cls.ids.add(1)
+
+                def _set_latest(self, text: str) -> None:
+                    self.sent.add(text)
+                    self.ids.add(1)
+
+                latest = property(fset=_set_latest)
+                del _set_latest
+
+                def greet(self) -> None:
+                    self.sent.add(greeting())
+
+            sim.gather(sim.task(work, sim.outside(Mail())))
+
+        assert explore(scenario, members=1, runs=2)["crash_points_tried"] == 1
 
     def test_one_lies_between_a_tasks_last_change_and_its_result(self) -> None:
         def scenario(sim: Sim) -> None:

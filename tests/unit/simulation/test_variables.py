@@ -126,15 +126,26 @@ class Worker:
         self.seen.add(7)
 
 
-@pytest.mark.parametrize("passed_as", ["argument", "method", "function"])
+@pytest.mark.parametrize("passed_as", ["argument", "method", "function", "callback"])
 def test_a_task_changes_what_it_was_given_only_if_that_is_outside(passed_as: str) -> None:
     def scenario(sim: Sim, worker: Worker) -> None:
         calls = {"argument": [Worker.__call__, worker], "method": [worker.__call__], "function": [worker]}
+        calls["callback"] = [lambda call: call(), worker.__call__]
         sim.gather(sim.task(*calls[passed_as]))
 
     with pytest.raises(ConfigError, match=r"an argument of the task 'task-1',.*sim\.outside"):
         explore(lambda sim: scenario(sim, Worker()), members=1, runs=1)
     assert explore(lambda sim: scenario(sim, sim.outside(Worker())), members=1, runs=2)["crash_points_tried"] == 1
+
+
+def test_a_task_does_not_use_up_a_generator_but_may_change_a_copy_of_a_list() -> None:
+    def work(items: Any) -> None:
+        (copy := list(items)).sort()
+        kv.connect(timeout_s=None).put("a", copy)
+
+    with pytest.raises(ConfigError, match=r"an argument of the task 'task-1',.*change a copy"):
+        explore(lambda sim: sim.gather(sim.task(work, (each for each in "ba"))), members=1, runs=1)
+    assert explore(lambda sim: sim.gather(sim.task(work, ["b", "a"])), members=1, runs=2)["crash_points_tried"] == 1
 
 
 @pytest.mark.parametrize("wrapped", ["object", "module"])
