@@ -62,9 +62,10 @@ def test_a_scan_advises_no_command_that_a_shell_cannot_pass(store: kv.Client) ->
     assert run("--name prod scan --limit 1").stderr.endswith("Raise --limit.\n")
 
 
-def test_an_error_from_the_state_machine_names_the_store(store: kv.Client) -> None:
+@pytest.mark.parametrize("command", ["--name prod put key -", "put key - --name prod"])
+def test_an_error_from_the_state_machine_names_the_store(command: str, store: kv.Client) -> None:
     store.set_quota(2**20)
-    rejected = run("--name prod put key -", "x" * 2**20)
+    rejected = run(command, "x" * 2**20)
     assert run(pasted(rejected.stderr.split("`")[1])).exit_code == 0
 
 
