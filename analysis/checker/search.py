@@ -34,7 +34,6 @@ order of versions between keys: by_version.py judges these.
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Container, Generator, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -62,6 +61,7 @@ from raft_actors.analysis.checker.lookahead import Bodies, Goal, Lookahead, bodi
 from raft_actors.analysis.checker.model import BEGINNING, MISSING, RESUMED, KeyModel, State
 from raft_actors.analysis.checker.sizes import has_impossible_size
 from raft_actors.analysis.terminal import printable
+from raft_actors.common.clock import TimeLimit
 from raft_actors.recording.fingerprints import ValueHash
 
 ROWS_SHOWN: Final = 20
@@ -164,28 +164,27 @@ def judge_key(
     """
     assert calls, "a history of nothing: the caller should have skipped it"
     assert len({call.key for call in calls}) == 1, "calls of several keys: use judge"
-    end_s = None if time_budget_s is None else time.monotonic() + time_budget_s
+    limit = TimeLimit(inf if time_budget_s is None else time_budget_s)
     states_max += 2 * len(calls)  # a single walk needs one state and at most one value per call
-    budget = _Budget(end_s, steps_max, states_max)
+    budget = _Budget(limit, steps_max, states_max)
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
     bodies = bodies_read(relevant) if any(call.op is Op.APPEND for call in relevant) else {}
     hints = _Hints(bodies, acknowledged.__contains__)
     answer = _search_within_memory(relevant, beginning, hints, budget)
     judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
-    steps = budget.steps
     failing: tuple[Call, ...] = ()
     is_smallest = True
     if judgement is Judgement.ILLEGAL:
         # In a prefix, a write that returns later is open. Its own number must then be free for it.
         own = {call.result.version for call in relevant if isinstance(call.result, Written)}
         hints = _Hints(bodies, lambda number: number in acknowledged and number not in own)
-        failing, is_smallest = _smallest_failing(relevant, beginning, hints, _Budget(end_s, steps_max, states_max))
+        failing, is_smallest = _smallest_failing(relevant, beginning, hints, _Budget(limit, steps_max, states_max))
     return Verdict(
         key=calls[0].key,
         judgement=judgement,
         call_count=len(calls),
-        steps=steps,
+        steps=budget.steps,
         failing=failing,
         is_smallest=is_smallest,
         spent=budget.spent,
@@ -259,23 +258,22 @@ class _Hints(NamedTuple):
     """Whether an answered write has this number, so that no open write can have it."""
 
 
+@dataclass(slots=True)
 class _Budget:
     """The limits of a search, and which limit was reached."""
 
-    def __init__(self, end_s: float | None, steps_max: int | None, states_max: int) -> None:
-        """`end_s` is a deadline by `time.monotonic`."""
-        self.steps = 0
-        self.spent: Spent | None = None
-        self._steps_max = steps_max
-        self.states_max = states_max
-        self._end_s = end_s
+    limit: TimeLimit
+    steps_max: int | None
+    states_max: int
+    steps: int = 0
+    spent: Spent | None = None
 
     def is_spent(self) -> bool:
         """Whether the steps or the time are spent. Call it once per step."""
         self.steps += 1
-        if self._steps_max is not None and self.steps > self._steps_max:
+        if self.steps_max is not None and self.steps > self.steps_max:
             self.spent = Spent.STEPS
-        elif self._end_s is not None and self.steps % CLOCK_EVERY == 0 and time.monotonic() > self._end_s:
+        elif self.steps % CLOCK_EVERY == 0 and self.limit.has_passed:
             self.spent = Spent.TIME
         return self.spent is not None
 
