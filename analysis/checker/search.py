@@ -285,10 +285,10 @@ class _Events:
     *position* is its index in the lists below. Position 0 stands before the first event, and `end` after the last.
     """
 
-    def __init__(self, calls: Sequence[Call], numbers: Sequence[int]) -> None:
+    def __init__(self, calls: Sequence[Call]) -> None:
         moments = sorted(
-            [(calls[number].invoked, 0, number) for number in numbers]
-            + [(_return_of(calls[number]), 1, number) for number in numbers]
+            [(call.invoked, 0, number) for number, call in enumerate(calls)]
+            + [(_return_of(call), 1, number) for number, call in enumerate(calls)]
         )  # an invocation at the moment of a return comes first: they overlap
         self.end = len(moments) + 1
         self.call = [-1] * (self.end + 1)
@@ -306,6 +306,13 @@ class _Events:
             else:
                 self.call[position] = number
                 self._invocation[number] = position
+
+    def horizon(self) -> int:
+        """Returns the time by which a call must have been invoked to go next: that of the first return."""
+        position = self.following[0]
+        while self.call[position] >= 0:
+            position = self.following[position]
+        return self.time[position]
 
     def take(self, number: int) -> None:
         """Unlinks the events of a call that took effect."""
@@ -464,7 +471,7 @@ class _Walk:
         """`guessed_ends` makes the walk a guess. It has for each group the time by which it takes effect, or never."""
         self._history, self._groups, self._tracked, self._is_guess = history, groups, tracked, bool(guessed_ends)
         self._model = KeyModel()
-        self._events = _Events(history.answered, range(len(history.answered)))
+        self._events = _Events(history.answered)
         self._invocations = [group[0].invoked for group in groups]
         self._first_bits = list(accumulate(map(len, groups), initial=0))
         self._ends = guessed_ends or [inf] * len(groups)
@@ -512,7 +519,7 @@ class _Walk:
         if node.group < 0:
             self._events.take(node.number)
         else:
-            self._uses.append((node.group, self._has_unused(node.group, self._horizon())))
+            self._uses.append((node.group, self._has_unused(node.group, self._events.horizon())))
             self._use_counts[node.group] += 1
 
     def _undo(self, node: _Node) -> None:
@@ -521,10 +528,6 @@ class _Walk:
         else:
             self._uses.pop()
             self._use_counts[node.group] -= 1
-
-    def _horizon(self) -> int:
-        """Returns the time by which a call must have been invoked to go next."""
-        return self._events.time[_first_return(self._events)]
 
     def _has_unused(self, group: int, horizon: int) -> bool:
         calls, use_count = self._groups[group], self._use_counts[group]
@@ -599,7 +602,7 @@ class _Walk:
 
     def _open_steps(self, node: _Node) -> Iterator[_Node | None]:
         """Tries the open calls that leave a visible value, the latest first, and then those that do not."""
-        goal, horizon = self._history.ahead.goal(node.read_count, node.write_count), self._horizon()
+        goal, horizon = self._history.ahead.goal(node.read_count, node.write_count), self._events.horizon()
         free = node.state[2] + 1
         # An order need only fit this key's calls. But the other keys' numbers make a guess more likely to be right.
         while self._is_guess and free <= goal.version_max < inf and self._history.hints.is_taken(free):
@@ -683,10 +686,3 @@ def _ranks(calls: Sequence[Call]) -> list[int]:
     for rank, number in enumerate(sorted(versions, key=lambda number: versions[number])):
         ranks[number] = rank
     return ranks
-
-
-def _first_return(events: _Events) -> int:
-    position = events.following[0]
-    while events.call[position] >= 0:
-        position = events.following[position]
-    return position
