@@ -28,7 +28,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -206,7 +205,7 @@ def check_run(
         ConfigError: `run` is not a run. Or the run was loaded without the columns of its history.
     """
     frame_of(require_run(run), "ops", *COLUMNS)
-    verdict = _check(run, CheckDeadline(time_budget_s), memory_budget_mb * 1_000_000 // STATE_BYTES, progress)
+    verdict = _check(run, _Options(CheckDeadline(time_budget_s), memory_budget_mb * 1_000_000 // STATE_BYTES, progress))
     ops = run.ops
     is_commit, lifetimes = rows_with(ops, "op", "commit"), ops["lifetimes_ms"].astype("string")
     has_counter = lifetimes.str.contains(r": ?null[,}]").to_numpy(dtype=bool, na_value=False)
@@ -247,15 +246,23 @@ def _count_without_version(ops: pd.DataFrame, deadline: CheckDeadline) -> int:
     )
 
 
-def _check(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
+class _Options(NamedTuple):
+    """The options of `check_run`, as its steps use them."""
+
+    deadline: CheckDeadline
+    states_max: int
+    progress: Progress | None
+
+
+def _check(run: Run, options: _Options) -> RunVerdict:
     try:
-        if count := _count_without_version(run.ops, deadline):
+        if count := _count_without_version(run.ops, options.deadline):
             lack = f"the column version, or a version in parts, is null in {counted(count, 'answer')}"
             return _unchecked(run, f"{lack}: the check needs the version of each value that was read or written")
-        lost = first_lost_commit(run, deadline)  # first, because a search may use up the time
+        lost = first_lost_commit(run, options.deadline)  # first, because a search may use up the time
     except OutOfTime:
         return _unchecked(run, _OUT_OF_TIME)
-    verdict = _check_history(run, deadline, states_max, progress)
+    verdict = _check_history(run, options)
     if (seed := seed_of(run)) is not None:  # a timeline is drawn from one part of the verdict, without the run
         keys = tuple(replace(each, seed=seed) for each in verdict.keys)
         verdict = replace(verdict, keys=keys, order=replace(verdict.order, seed=seed))
@@ -271,18 +278,18 @@ def _check(run: Run, deadline: CheckDeadline, states_max: int, progress: Progres
     return replace(verdict, judgement=Judgement.ILLEGAL, reasons=(fault, *verdict.reasons), order=order)
 
 
-def _check_history(run: Run, deadline: CheckDeadline, states_max: int, progress: Progress | None) -> RunVerdict:
+def _check_history(run: Run, options: _Options) -> RunVerdict:
     """A run is OK if it has an order as it was recorded. It is ILLEGAL only if it has none even with the benefit of
     each doubt: the clocks of other machines may be off, and keys from before the run may expire."""
-    judge = partial(_check_with_one_clock, states_max=states_max, progress=progress)
     bound_ns = clock_bound(run, "ops")
     has_older_keys = run.meta.get("began", "") not in ("", "created")
     if not (bound_ns or has_older_keys):
-        return judge(run, deadline)
-    strict = judge(run, CheckDeadline(0.75 * deadline.left_s))  # most runs need no second pass
+        return _check_with_one_clock(run, options)
+    first_deadline = CheckDeadline(0.75 * options.deadline.left_s)  # most runs need no second pass
+    strict = _check_with_one_clock(run, options._replace(deadline=first_deadline))
     if strict.judgement is Judgement.OK:
         return strict
-    lenient = judge(_widened(run, bound_ns), deadline, has_older_keys=has_older_keys)
+    lenient = _check_with_one_clock(_widened(run, bound_ns), options, has_older_keys=has_older_keys)
     if lenient.judgement is Judgement.ILLEGAL:
         return lenient
     if strict.judgement is Judgement.UNKNOWN:
@@ -318,13 +325,11 @@ class _Findings(NamedTuple):
     has_results: bool
     unnamed_write_count: int
     unnamed_read_count: int
-    difficulties: Mapping[str, str]
+    advice: Mapping[str, str]
     """By undecided key, the end of the sentence that reports it."""
 
 
-def _check_with_one_clock(
-    run: Run, deadline: CheckDeadline, *, states_max: int, progress: Progress | None, has_older_keys: bool = False
-) -> RunVerdict:
+def _check_with_one_clock(run: Run, options: _Options, *, has_older_keys: bool = False) -> RunVerdict:
     """Checks a run as if one clock had stamped all its calls.
 
     The verdict has three kinds of reasons. `gaps`, such as missing rows, make it UNKNOWN. Without gaps, `violations`
@@ -332,11 +337,9 @@ def _check_with_one_clock(
     """
     gaps: list[str] = []
     try:
-        gaps += _gaps(run, deadline)
+        gaps += _gaps(run, options.deadline)
         killed = processes_with_gaps(run)
-        found = _check_fast(run, killed, deadline, progress) or _check_fully(
-            run, killed, deadline, states_max, progress, has_older_keys
-        )
+        found = _check_fast(run, killed, options) or _check_fully(run, killed, options, has_older_keys)
     except OutOfTime:
         return _unchecked(run, *gaps, _OUT_OF_TIME)
     order, verdicts = found.order, found.verdicts
@@ -360,10 +363,7 @@ def _check_with_one_clock(
         )
     if gaps and violations:
         violations = [f"that may be why {len(violations)} things look wrong, the first of them: {violations[0]}"]
-    doubts = [
-        f"key {v.key!r:.80}: no checker reached a verdict, {_advice(v, states_max)}{found.difficulties.get(v.key, '')}"
-        for v in undecided
-    ]
+    doubts = [f"key {v.key!r:.80}: no checker reached a verdict, {found.advice[v.key]}" for v in undecided]
     if count := found.unknown_appends_by_size:
         doubts.append(
             f"{counted(count, 'write')} of unknown outcome may make up for the size of a lost append, and the run "
@@ -393,10 +393,9 @@ def _check_with_one_clock(
     )
 
 
-def _check_fast(
-    run: Run, killed: Collection[str], deadline: CheckDeadline, progress: Progress | None
-) -> _Findings | None:
+def _check_fast(run: Run, killed: Collection[str], options: _Options) -> _Findings | None:
     """Returns None unless the fast checker confirms the run."""
+    deadline = options.deadline
     try:
         calls = call_table(run.ops, deadline, (lambda key: _actor_of(key) in killed) if killed else None)
     except UnicodeEncodeError:  # a row's JSON can hold a lone surrogate, and the table's Arrow strings cannot
@@ -414,8 +413,8 @@ def _check_fast(
         for key, count in deadline.watch(sorted(counts))
         if count
     ]
-    if progress is not None:
-        progress(len(verdicts), len(verdicts))
+    if options.progress is not None:
+        options.progress(len(verdicts), len(verdicts))
     appends = np.flatnonzero((calls.effects == APPEND) & (calls.values >= 0))
     hashed = appends[calls.fingerprints[calls.values[appends]].str.contains("#", regex=False).to_numpy(dtype=bool)]
     is_of_hashed = np.isin(calls.keys, calls.keys[hashed])
@@ -434,18 +433,12 @@ def _check_fast(
         has_results=not calls.is_open.all(),
         unnamed_write_count=calls.unnamed_write_count,
         unnamed_read_count=calls.unnamed_read_count,
-        difficulties={},
+        advice={},
     )
 
 
-def _check_fully(
-    run: Run,
-    killed: Collection[str],
-    deadline: CheckDeadline,
-    states_max: int,
-    progress: Progress | None,
-    has_older_keys: bool,
-) -> _Findings:
+def _check_fully(run: Run, killed: Collection[str], options: _Options, has_older_keys: bool) -> _Findings:
+    deadline = options.deadline
     rows, calls = _history(run, deadline, has_older_keys)
     unnamed_write_count, unnamed_read_count = unnamed_writes(rows), unnamed_reads(rows)
     del rows  # the rows take as much memory as the rest of the check
@@ -462,8 +455,8 @@ def _check_fully(
     judged_alone = order.undecided_keys if any(call.key != calls[0].key for call in calls) else ()
     # Search only the keys that the write numbers left undecided. After a violation, search all keys (None).
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
-    verdicts = _search(calls, only_keys, begins_empty, deadline, states_max, progress)
-    undecided = {verdict.key for verdict in verdicts if verdict.judgement is Judgement.UNKNOWN}
+    verdicts = _search(calls, only_keys, begins_empty, options)
+    undecided = {verdict.key: verdict for verdict in verdicts if verdict.judgement is Judgement.UNKNOWN}
     histories = by_key(call for call in calls if call.key in undecided)
     return _Findings(
         order=order,
@@ -477,7 +470,9 @@ def _check_fully(
         has_results=any(call.outcome is Outcome.OK for call in calls),
         unnamed_write_count=unnamed_write_count,
         unnamed_read_count=unnamed_read_count,
-        difficulties={key: _difficulty(history) for key, history in histories.items()},
+        advice={
+            key: _advice(each, options.states_max) + _difficulty(histories[key]) for key, each in undecided.items()
+        },
     )
 
 
@@ -579,12 +574,7 @@ def _difficulty(history: list[Call]) -> str:
 
 
 def _search(
-    calls: list[Call],
-    only_keys: frozenset[str] | None,
-    begins_empty: bool,
-    deadline: CheckDeadline,
-    states_max: int,
-    progress: Progress | None,
+    calls: list[Call], only_keys: frozenset[str] | None, begins_empty: bool, options: _Options
 ) -> list[Verdict]:
     """Searches for an order of each key in `only_keys` (None: all). Small histories go first, so that a large one
     cannot use up their time. Once the budget is spent, the remaining keys are undecided."""
@@ -592,7 +582,7 @@ def _search(
     acknowledged = {call.result.version for call in calls if isinstance(call.result, Written)}
     verdicts = []
     for done, history in enumerate(histories, start=1):
-        key, left_s = history[0].key, deadline.left_s
+        key, left_s = history[0].key, options.deadline.left_s
         if only_keys is not None and key not in only_keys:
             verdict = Verdict(key=key, judgement=Judgement.OK, call_count=len(history), steps=0)
         elif left_s <= 0:
@@ -603,12 +593,12 @@ def _search(
                 history,
                 begins_empty=begins_empty,
                 time_budget_s=left_s,
-                states_max=states_max,
+                states_max=options.states_max,
                 acknowledged=acknowledged,
             )
         verdicts.append(verdict)
-        if progress is not None:
-            progress(done, len(histories))
+        if options.progress is not None:
+            options.progress(done, len(histories))
     return sorted(verdicts, key=lambda verdict: verdict.key)
 
 
