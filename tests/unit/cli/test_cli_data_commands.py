@@ -37,9 +37,12 @@ class Client(Store):
     def _requests(self) -> Requests:
         return Requests(group="test", allow_pickle=False, limits=self.machine.limits)
 
-    def get(self, key: str, default: Any = None, *, consistency: str = "linearizable") -> Any:
-        page = self.page(key, limit=1).items
-        return decode(page[key].value, allow_pickle=False) if key in page else default
+    def get_versioned(self, key: str, *, consistency: str = "linearizable") -> Any:  # type: ignore[override]
+        found = self.page(key, limit=1).items.get(key)
+        return found and kv.types.Versioned(decode(found.value, allow_pickle=False), found.version)
+
+    def get(self, key: str) -> Any:
+        return (found := self.get_versioned(key)) and found.value
 
     def put(self, key: str, value: Any, *, ttl_s: float | None = None, **options: Any) -> int:
         assert ttl_s is None, "no key of these tests expires"
