@@ -8,10 +8,9 @@ from typing import Any, Final
 
 import pandas as pd
 
-from raft_actors.analysis.actor_processes import actor_processes
 from raft_actors.analysis.arguments import columns_of, frame_of, require_run
 from raft_actors.analysis.frames import typed_table
-from raft_actors.analysis.run import Run, cached
+from raft_actors.analysis.run import Run, cached, processes_of
 from raft_actors.recording.schema import CALL_PHASES, HOST_START, HOST_STOP
 
 RESULTS: Final = "(results)"
@@ -168,7 +167,7 @@ def actor_crashes(run: Run) -> pd.DataFrame:
     unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
     unfinished_methods = {process: ", ".join(names.unique()) for process, names in unfinished}
     rows = []
-    for crashed in actor_processes(run.events, calls, run.commits):
+    for crashed in processes_of(run):
         if (successor := crashed.successor) is None or not successor.is_restart:
             continue
         row: dict[str, Any] = {
