@@ -16,7 +16,7 @@ import os
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import cache, lru_cache
@@ -303,11 +303,6 @@ def inherited_environment() -> Mapping[str, Any]:
     return inherited
 
 
-def with_variables(variables: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the options that add these variables to the environment that an actor or a task inherits."""
-    return {"runtime_env": {"env_vars": dict(variables)}} if variables else {}
-
-
 def _forked() -> None:
     global _is_forked_from_ray  # noqa: PLW0603 - what the process is, and stays
     _is_forked_from_ray = ray.is_initialized()
@@ -351,6 +346,17 @@ def wait_for_all(refs: Sequence[Any], timeout_s: float) -> list[Any]:
         if len(ready) == len(refs):
             break
     return ready
+
+
+def cancel_unfinished(refs: Iterable[Any], *, force: bool = False) -> None:
+    """Cancels those of these tasks that have not ended. `force` kills their workers.
+
+    Ray 2.61 can abort a process that cancels a task just after its result has arrived ("Tried to complete task that
+    was not pending"). So this is the only way to cancel a task here.
+    """
+    for ref in refs:
+        if not ray.wait([ref], timeout=0)[0]:
+            ray.cancel(ref, force=force)
 
 
 def result_of(ref: Any, timeout_s: float) -> Any:

@@ -164,6 +164,11 @@ BANS = (
         only_in=("kv/calls.py", "kv/client.py", "kv/recipes/*", "*/client/sender.py", "*/client/futures.py"),
     ),
     Ban(
+        names=("ray.cancel",),
+        instead="Ray can abort a process that cancels a task which has just ended: use cancel_unfinished",
+        only_in=("raft_actors/cluster/*", "raft_actors/archive/*", "raft_actors/relay/*", "kv/admin/*"),
+    ),
+    Ban(
         names=("print",),
         instead="use logging, or return it; only the command line prints",
         # A crash test prints its progress.

@@ -40,7 +40,7 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.settings.annotations import BadDisk
 from raft_actors.cluster.settings.options import GroupOptions
 from raft_actors.common.process import end_process
-from raft_actors.network.actors import this_node_id
+from raft_actors.network.actors import cancel_unfinished, this_node_id
 from raft_actors.network.head import ask_head
 from raft_actors.storage.inspection import (
     Holds,
@@ -123,7 +123,7 @@ class Nodes:
         return not ray.wait([request], timeout=0)[0]
 
     def cancel(self, request: Any) -> None:
-        ray.cancel(request)
+        cancel_unfinished([request])
 
     def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         return survey(nodes, self._options.data_dir, self._options.group)

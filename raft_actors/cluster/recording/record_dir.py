@@ -18,7 +18,6 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
 
-import ray
 from ray.exceptions import GetTimeoutError, RayError
 
 from raft_actors.cluster.deadline import Deadline
@@ -27,7 +26,7 @@ from raft_actors.cluster.shipping.job_environment import call_outside_job
 from raft_actors.cluster.shipping.packages import supply, with_packages
 from raft_actors.common.failures import last_line
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout
-from raft_actors.network.actors import IN_NO_GROUP, get, this_node_id
+from raft_actors.network.actors import IN_NO_GROUP, cancel_unfinished, get, this_node_id
 from raft_actors.network.head import ask_head
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.recording.writer import new_run_directory
@@ -140,7 +139,7 @@ def _run_check(
     try:
         finding: ConfigError | str | None = get(task, deadline.left_s)
     except GetTimeoutError:
-        ray.cancel(task)
+        cancel_unfinished([task])
         raise _check_timed_out(group, deadline) from None
     except RayError as failure:
         raise _check_failed(group, last_line(failure)) from failure

@@ -37,7 +37,15 @@ from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import last_line
 from raft_actors.errors import StartFailed, StartTimeout, UnsupportedEnvironment
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, only_on, wait_for_all
+from raft_actors.network.actors import (
+    answer_of,
+    answers_of,
+    cancel_unfinished,
+    connection,
+    inherited_environment,
+    only_on,
+    wait_for_all,
+)
 from raft_actors.network.head import ask_head, slices
 from raft_actors.network.priority import with_priority_if_needed
 
@@ -167,22 +175,12 @@ def all_nodes_have(packages: Sequence[Package], node_ids: Sequence[str], timeout
     return all(missing == [] for missing in answers_of(refs, timeout_s).values())
 
 
-def _answers_or_cancel(refs: Mapping[str, Any], timeout_s: float) -> dict[str, list[str]]:
-    """Returns the results of the nodes that answer within `timeout_s`, and cancels the other tasks."""
-    answers = answers_of(refs, timeout_s)
-    for node_id, answer in answers.items():
-        if answer is None:
-            ray.cancel(refs[node_id])
-    return {node_id: answer for node_id, answer in answers.items() if answer is not None}
-
-
 def _all_complete(refs: Mapping[str, Any], timeout_s: float) -> bool:
     """Whether every node answers in time that it lacks nothing. Stops waiting at the first node that does not."""
     limit = TimeLimit(timeout_s)
-    if all(answer_of(ref, limit.left_s) == [] for ref in refs.values()):
-        return True
-    _answers_or_cancel(refs, 0)  # Ray 2.61 can abort a process that cancels a task just after its result has arrived
-    return False
+    is_complete = all(answer_of(ref, limit.left_s) == [] for ref in refs.values())
+    cancel_unfinished(refs.values())
+    return is_complete
 
 
 def _missing(
@@ -198,7 +196,9 @@ def _missing(
     for slice_s in slices(timeout_s) if refs else ():
         if ray.wait(list(refs.values()), timeout=slice_s)[0]:
             break
-    answers = _answers_or_cancel(refs, min(STRAGGLERS_S, limit.left_s))
+    results = answers_of(refs, min(STRAGGLERS_S, limit.left_s))
+    cancel_unfinished(refs.values())
+    answers = {node_id: lacks for node_id, lacks in results.items() if lacks is not None}
     return [package for package in packages if any(package.name in each for each in answers.values())], list(answers)
 
 
@@ -249,9 +249,7 @@ def _await_installation(node_ids: Sequence[str], runtime_env: Mapping[str, Any],
     """Waits until each node has installed the environment or has failed. Raises `StartTimeout` if no node is done."""
     refs = list(_inspect([], node_ids, runtime_env).values())
     done = wait_for_all(refs, timeout_s)
-    for ref in refs:
-        if ref not in done:
-            ray.cancel(ref)
+    cancel_unfinished(refs)
     if refs and not done:
         raise StartTimeout(
             f"the store was not started, because Ray is still installing its runtime_env after {timeout_s:.0f} s: "

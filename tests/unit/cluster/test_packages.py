@@ -59,7 +59,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     monkeypatch.setattr(packages, "answers_of", lambda refs, _: refs)
     monkeypatch.setattr(packages, "answer_of", lambda ref, _: ref)
     monkeypatch.setattr(packages, "wait_for_all", lambda refs, _: refs)
-    monkeypatch.setattr("ray.cancel", lambda _: None)
+    monkeypatch.setattr(packages, "cancel_unfinished", lambda _: None)
     monkeypatch.setattr(packages, "_upload", lambda sent: [f"gcs://{each.name}" for each in sent])
     yield played
     packages._supplied.cache_clear()

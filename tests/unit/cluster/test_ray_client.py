@@ -25,7 +25,7 @@ class FakeCluster:
         self.now_s, self.begins_s = 0.0, 3.0
         self.keys: dict[str, bytes] = {}
         self.task: Callable[[], Any] = Mock()
-        self.ray = Mock(get=lambda _: self.task())
+        self.ray = Mock(get=lambda _: self.task(), wait=lambda refs, timeout: (refs * self.wait(refs, timeout), []))
 
     def submit(self, pickled: bytes) -> None:
         self.task = pickle.loads(pickled)
@@ -51,6 +51,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
         "wait_for_all": cluster.wait,
     }.items():
         monkeypatch.setattr(ray_client, name, fake)
+    monkeypatch.setattr("ray.wait", cluster.ray.wait)
+    monkeypatch.setattr("ray.cancel", cluster.ray.cancel)
     monkeypatch.setattr(deadline, "time", Mock(monotonic=lambda: cluster.now_s))
     monkeypatch.setattr(backends, "is_ray_client", lambda: True)
     return cluster
@@ -62,6 +64,14 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 def test_the_task_gets_the_rest_of_a_given_timeout(cluster: FakeCluster, given: Any, left: object) -> None:
     assert ray_client.run_as_task(lambda left_s, _: left_s, given) == left
     assert not cluster.keys
+
+
+def test_a_task_that_has_ended_is_not_cancelled(cluster: FakeCluster) -> None:
+    """Ray 2.61 could abort the process."""
+    assert ray_client.run_as_task(lambda *_: "result") == "result"
+    with pytest.raises(ZeroDivisionError):
+        ray_client.run_as_task(lambda *_: 1 / 0)
+    cluster.ray.cancel.assert_not_called()
 
 
 @pytest.mark.parametrize(
