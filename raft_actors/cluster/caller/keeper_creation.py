@@ -68,13 +68,14 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
     for_buckets = any("://" in path and not path.startswith("file:") for path in archives)
     packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
     key = release.upload()
-    arguments = options.group, key, packed(replace(options, release_key=key)), options.runtime_env, packages
+    arguments = packed(replace(options, release_key=key))
+    create = partial(_created, options.group, key, arguments, options.runtime_env, packages)
     report = partial(phases.report, STARTING_KEEPER)
     if inherited_environment():
-        was_made, sent = _create_in_helper_process(arguments, deadline, report)
+        was_made, sent = _create_in_helper_process(options.group, create, deadline, report)
         keeper = find_actor(keeper_name(options.group))
     else:
-        keeper, was_made, sent = _created(*arguments, deadline, report)
+        keeper, was_made, sent = create(deadline, report)
         warn_of_loose_code(options.machine, sent)
     if sent:
         LOG.info("store=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
@@ -146,11 +147,20 @@ def _ask_ready_workers(packages: list[Package], node_ids: list[str], deadline: D
 
 
 def _create_in_helper_process(
-    arguments: tuple[Any, ...], deadline: Deadline, report: Callable[[str], None]
+    group: str, create: Callable[..., tuple[Any, bool, list[str]]], deadline: Deadline, report: Callable[[str], None]
 ) -> tuple[bool, list[str]]:
     """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
     the packages that were sent with it."""
-    group = arguments[0]
+
+    def create_and_wait(deadline: Deadline, report: Callable[[str], None]) -> tuple[bool, list[str]]:
+        """Runs in the helper process."""
+        keeper, was_made, sent = create(deadline, report)
+        if was_made:  # until the keeper answers, Ray would discard it when its creator exits
+            try:
+                get(keeper.options.remote(), deadline.left_s + PROCESS_S_MIN)  # the caller's timeout comes first
+            except ray.exceptions.RayError as failure:
+                raise could_not_be_made(group, last_line(failure)) from failure
+        return was_made, sent
 
     def timed_out(installing: str) -> StartTimeout:
         return StartTimeout(
@@ -159,24 +169,10 @@ def _create_in_helper_process(
         )
 
     return call_outside_job(
-        partial(_create_and_wait, arguments),
+        create_and_wait,
         deadline,
         timed_out=timed_out,
         failed=partial(could_not_be_made, group),
         report=report,
         timeout_s_min=PROCESS_S_MIN,
     )
-
-
-def _create_and_wait(
-    arguments: tuple[Any, ...], deadline: Deadline, report: Callable[[str], None]
-) -> tuple[bool, list[str]]:
-    """Runs in the helper process."""
-    group, key, options, runtime_env, packages = arguments
-    keeper, was_made, sent = _created(group, key, options, runtime_env, packages, deadline, report)
-    if was_made:  # until the keeper answers, Ray would discard it when its creator exits
-        try:
-            get(keeper.options.remote(), deadline.left_s + PROCESS_S_MIN)  # the caller's timeout comes first
-        except ray.exceptions.RayError as failure:
-            raise could_not_be_made(group, last_line(failure)) from failure
-    return was_made, sent
