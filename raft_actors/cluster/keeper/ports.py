@@ -23,15 +23,16 @@ from raft_actors.cluster.keeper.records import KeeperRecords, RecordStore
 from raft_actors.cluster.members.actors import Actors
 from raft_actors.cluster.members.placement import Held
 from raft_actors.cluster.nodes import (
+    NO_ANSWER,
     PROBE_TIMEOUT_S,
     TASK,
     FoundDirectory,
     NodeReport,
-    Preflight,
     RayNode,
     contents_of,
     draining_nodes,
     excluding,
+    group_path_of,
     group_resource,
     live_nodes,
     run_on,
@@ -39,9 +40,12 @@ from raft_actors.cluster.nodes import (
 )
 from raft_actors.cluster.settings.annotations import BadDisk
 from raft_actors.cluster.settings.options import GroupOptions
+from raft_actors.common.preflight import require_calls
 from raft_actors.common.process import end_process
-from raft_actors.network.actors import cancel_unfinished, this_node_id
+from raft_actors.errors import RaftActorsError, StorageFailed
+from raft_actors.network.actors import answers_of, cancel_unfinished, this_node_id, wait_for_all
 from raft_actors.network.head import ask_head
+from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
     Holds,
     inspect_directory,
@@ -49,6 +53,7 @@ from raft_actors.storage.inspection import (
     member_path,
     quarantine,
     read_settings,
+    try_location,
 )
 
 
@@ -92,8 +97,9 @@ class Nodes:
 
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
-        unsafe, files = options.allow_unsafe_data_dir, options.uses_files
-        self._preflight = Preflight(options.data_dir, options.group, allow_unsafe_data_dir=unsafe, uses_files=files)
+        self._overdue: dict[str, Any] = {}
+        """By address: a preflight that has not ended in time. A task on a hung disk cannot be killed, so the machine
+        gets no other check until this one has ended."""
 
     def live(self) -> list[RayNode]:
         return live_nodes()
@@ -129,7 +135,24 @@ class Nodes:
         return survey(nodes, self._options.data_dir, self._options.group)
 
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
-        return self._preflight.run(nodes)
+        """Checks whether new members can run on these nodes, with a test write to `data_dir` if their logs are there.
+
+        Returns the reason for each node that fails, by address: `NO_ANSWER` if the check has not ended in time.
+        """
+        options = self._options
+        location = (options.data_dir, options.group, options.allow_unsafe_data_dir) if options.uses_files else None
+        self._overdue = {address: ref for address, ref in self._overdue.items() if not wait_for_all([ref], 0.0)}
+        machines = {node.address: node for node in nodes}
+        refs = {
+            address: run_on(node, _preflight, location)
+            for address, node in machines.items()
+            if address not in self._overdue
+        }
+        ready = wait_for_all(list(refs.values()), PROBE_TIMEOUT_S)
+        self._overdue |= {address: ref for address, ref in refs.items() if ref not in ready}
+        answers = answers_of({address: ref for address, ref in refs.items() if ref in ready}, PROBE_TIMEOUT_S)
+        answers |= dict.fromkeys(machines.keys() & self._overdue.keys(), NO_ANSWER)
+        return {address: why for address, why in answers.items() if why is not None}
 
     def read_contents(self, held: Sequence[Held], stall_s: float | None = None) -> list[Holds | str]:
         """Waits until nothing has been read for `stall_s`. Without `stall_s`, waits only `PROBE_TIMEOUT_S` in all: that
@@ -156,6 +179,21 @@ class Nodes:
     def begin_quarantine(self, node: RayNode, disk: BadDisk) -> None:
         """Quarantines a removed member's directory permanently. Does not wait, because the node's disk may hang."""
         run_on(node, _quarantine_if_possible, self._options.data_dir, self._options.group, disk, once=True)
+
+
+@TASK
+def _preflight(location: tuple[str | None, str, bool] | None) -> str | None:
+    """Runs on the node, and returns why no member can run there. `location` is (data_dir, group, allow_unsafe)."""
+    try:
+        require_calls()
+        if location is not None:
+            data_dir, group, allow_unsafe = location
+            try_location(group_path_of(data_dir, group), allow_unsafe_data_dir=allow_unsafe, files=Files())
+    except StorageFailed as failure:  # the error's own message assumes a running member, which would retry
+        return f"{failure.path} cannot be written ({failure.__cause__}): check the disk, or give another data_dir"
+    except RaftActorsError as rejection:
+        return str(rejection)
+    return None
 
 
 @TASK
