@@ -81,7 +81,7 @@ class Keeper(Supervisor):
             lambda: keeper_samples(context.published, context.repair_counts, started_s),
         )
         if self._metrics.is_read():
-            self._metrics.start()
+            threading.Thread(target=self._metrics.run, args=(self._stop,), name="metrics", daemon=True).start()
         self._thread.start()
 
     def options(self) -> RunningOptions:
@@ -125,7 +125,6 @@ class Keeper(Supervisor):
     def _begin_to_stop(self) -> None:
         if not self._stop.is_set():
             self._stop.set()
-            self._metrics.stop()
             arguments = self._options.group, self._stopped_again
             threading.Thread(target=end_forgotten, args=arguments, name="forgotten", daemon=True).start()
         self._stopped_again.set()

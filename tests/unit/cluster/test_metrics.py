@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 from ray.util.metrics import Counter, Gauge
 
@@ -80,18 +82,17 @@ def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_export_continues_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[str] = []
+    stop = threading.Event()
 
     def members_with_actors(group: str) -> list[MemberId]:
         looks.append(group)
         if len(looks) == 3:
-            export.stop()
+            stop.set()
         raise RuntimeError("Ray's head is away")
 
     monkeypatch.setattr(metrics, "PERIOD_S", 0.001)
     monkeypatch.setattr(metrics, "members_with_actors", members_with_actors)
-    export = MetricsExport("g", Failures(), list)
-    export.start()
-    export._thread.join(20.0)
+    MetricsExport("g", Failures(), list).run(stop)
     assert looks == ["g"] * 3
 
 
@@ -105,7 +106,7 @@ def test_repairs_before_the_first_export_are_counted(monkeypatch: pytest.MonkeyP
 def test_leaving_a_draining_node_is_counted_across_recoveries(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("actor.set_up_logging", "actor.Keeper._run", "ports.Actors.evacuate"):
         monkeypatch.setattr(f"raft_actors.cluster.keeper.{name}", lambda *_: None)
-    monkeypatch.setattr(MetricsExport, "start", lambda _: None)
+    monkeypatch.setattr(MetricsExport, "run", lambda *_: None)
     keeper = Keeper(options_of(3))
     keeper._thread.join()
     keeper._context.evacuate([MemberId(1)], [])
