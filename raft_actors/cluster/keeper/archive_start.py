@@ -160,16 +160,6 @@ class Review(NamedTuple):
     """The options of the group, if it would be restored."""
 
 
-class AcquiredArchive(NamedTuple):
-    """The reviewed decision is final, and the keeper owns the archive if the decision needs that."""
-
-    restores: bool
-    cluster: str | None = None
-    """The id of the cluster whose data is resumed or restored, in hexadecimal."""
-    loss: str | None = None
-    """If a recovery restores the group: what it continues from, and what may be lost."""
-
-
 class ReviewFindings(NamedTuple):
     """What `ArchiveStart.review` has found, for the steps that follow it."""
 
@@ -268,7 +258,7 @@ class ArchiveStart:
     @property
     def restored(self) -> GroupOptions | None:
         """The options of the group, if `apply` has restored it."""
-        if self.decision is None or self.decision.action is not Action.RESTORE:
+        if self.decision is None or not self.decision.restores:
             return None
         return replace(self._options, members=self.decision.members)
 
@@ -334,7 +324,7 @@ class ArchiveStart:
         if held and not goes_back and (preview.is_new or local.is_opaque):  # no archive may replace unreadable data
             return self._open_unchecked(reports, local)
         restored = None
-        if preview.action is Action.RESTORE:
+        if preview.restores:
             if self._is_recovery:
                 # The keeper has already waited for the dead nodes. It waits again only for an unreadable directory
                 # (the key None), which may be a survivor's and still locked, or for a live node that has not answered.
@@ -372,13 +362,13 @@ class ArchiveStart:
         self._warn_of_an_unread_source()
         return Review(reports)
 
-    def acquire(self) -> AcquiredArchive:
-        """Acquires ownership of the archive, which makes the decision final."""
+    def acquire(self) -> Decision | None:
+        """Acquires ownership of the archive, and returns the final decision. None if `review` has made none."""
         if self._findings is None:
-            return AcquiredArchive(restores=False)
+            return None
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
-            decision = self._call("acquire_ownership")
+            decision: Decision = self._call("acquire_ownership")
             if _outline(decision) != _outline(preview):
                 raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
             if decision.action is not Action.RESUME and _node_ids(reports) != {
@@ -390,10 +380,7 @@ class ArchiveStart:
             (data.starts for data in local.clusters if data.cluster_id == decision.cluster_id), {}
         )
         self._findings = self._findings._replace(decision=decision)
-        cluster_id = decision.source_cluster_id or decision.cluster_id
-        return AcquiredArchive(
-            decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss
-        )
+        return decision
 
     def apply(self) -> None:
         """Quarantines every directory that the members must not open, and restores the archive if that was decided."""
@@ -431,7 +418,7 @@ class ArchiveStart:
         """Applies the decision. Writes the generation's record before any rename, because a crash could otherwise
         leave a directory that the archive does not know, and that every later start would reject."""
         cluster_id = decision.cluster_id
-        if decision.action is Action.RESTORE:
+        if decision.restores:
             self.progress = "downloading"
             cluster_id = self._call("stage")  # writes the new directory under a temporary name
             self._require_no_more_data(held)
@@ -446,7 +433,7 @@ class ArchiveStart:
             if each != source:  # the restorer replaces its source in one call
                 self._warn_of_old_data(each, self._nodes.quarantine(*each, permanently=True))
         # `settle` gives the new directory its final name, and returns the new path of a directory that it replaces.
-        if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
+        if decision.restores and (quarantined := self._call("settle")) and source is not None:
             self._warn_of_old_data(source, quarantined)
         if decision.loss is not None:
             LOG.warning("store=%s %s", self._options.group, decision.loss)
@@ -454,7 +441,7 @@ class ArchiveStart:
             self._end_restorer()
         self.decision = decision
         self.cluster = None if cluster_id is None or decision.generation is None else cluster_id.hex()
-        self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
+        self.is_pending = decision.needs_flush or decision.restores
         self.extension.begin()
 
     def _require_no_more_data(self, held: Sequence[Held]) -> None:
@@ -689,14 +676,14 @@ def why_pending(
     # Once a repair has begun, an empty slot may wait for a free machine for any length of time.
     is_repairing = Annotations.decode(configuration.annotations).target_spread > 0
     has_majority = len(voters) >= majority(len(configuration.slots()))
-    if decision.action is Action.RESTORE and joining and not (is_repairing and has_majority):
+    if decision.restores and joining and not (is_repairing and has_majority):
         return f"the restored state is being sent to {placement.members_named(joining)}"
     return None
 
 
 def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
     """Returns the directories to quarantine: all for a restore, otherwise those of clusters that are not resumed."""
-    if decision.action is Action.RESTORE:
+    if decision.restores:
         return [each for held in local.directories.values() for each in held]
     if not decision.is_checked or not any(each.has_majority for each in local.clusters):
         return []

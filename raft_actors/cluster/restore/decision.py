@@ -47,6 +47,10 @@ class Decision:
     """`source_cluster_id` and `loss` are set if a recovery restores the group: the cluster whose state it continues,
     and a sentence on what may be lost."""
 
+    @property
+    def restores(self) -> bool:
+        return self.action is Action.RESTORE
+
 
 def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> Decision:
     """Summarizes the plan for the group's own archive. If a restore point is restored, apply `with_point` too."""

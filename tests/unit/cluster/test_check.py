@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import pytest
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.keeper.archive_start import AcquiredArchive, Review
+from raft_actors.cluster.keeper.archive_start import Review
 from raft_actors.cluster.keeper.plan import NOT_CREATED, Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import ActorList, GenerationState
@@ -55,8 +55,8 @@ class FakeArchive:
     def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> Review:
         return Review(reports, self.restored)
 
-    def acquire(self) -> AcquiredArchive:
-        return AcquiredArchive(restores=True)
+    def acquire(self) -> SimpleNamespace:
+        return SimpleNamespace(restores=True, loss=None, source_cluster_id=None, cluster_id=None)
 
     def apply(self) -> None:
         """Changes no directory."""
