@@ -220,9 +220,7 @@ def node_of(actor: ActorState, addresses: Mapping[str, str]) -> str | None:
 
 def _last_node(name: str) -> str | None:
     with contextlib.suppress(RayError):  # the rest of the status is useful without the node
-        actor = find_actor(name)
-        state = None if actor is None else state_of(actor)
-        if state is not None:
+        if (state := state_of(find_actor(name))) is not None:
             return node_of(state, {row["NodeID"]: row["NodeManagerAddress"] for row in ask_head(ray.nodes)})
     return None
 
@@ -325,8 +323,7 @@ class Actors:
         def find(name: str, beside: str | None = None) -> tuple[Any, str | None]:
             """Returns the actor (None if unusable) and its address. `beside` is the address it must have, if any."""
             actor = find_actor(name)
-            state = None if actor is None else state_of(actor)
-            if state is None:
+            if (state := state_of(actor)) is None:
                 return actor, None
             self.crashes.count(name, state.restarts, time.monotonic())
             machine = addresses.get(state.node_id or "") if state.state == ALIVE else None
@@ -382,8 +379,7 @@ class Actors:
 
     def state(self, member_id: MemberId) -> ActorState | None:
         """Returns Ray's current state of the member's peer actor, or None if the member has no peer."""
-        peer = self.peers.get(member_id)
-        return None if peer is None else state_of(peer)
+        return state_of(self.peers.get(member_id))
 
     def are_complete(self, member_id: MemberId) -> bool:
         """Whether the member has both a peer and a server."""
@@ -512,7 +508,7 @@ class Actors:
 def kill_if_node_is_gone(name: str) -> None:
     """Kills the actor with this name if it is waiting for a node that is gone."""
     actor = find_actor(name)
-    state = None if actor is None else state_of(actor)
+    state = state_of(actor)
     if state is not None and is_unschedulable(state, live_nodes()):  # nodes are listed last, to include a new node
         ray.kill(actor, no_restart=True)
 

@@ -155,7 +155,7 @@ def played(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     """Three members run, on nodes a, b and c."""
     ray = FakeRay()
     monkeypatch.setattr(actors, "find_actor", lambda name: Handle(name) if name in ray.actors else None)
-    monkeypatch.setattr(actors, "state_of", lambda name: ray.actors[name])
+    monkeypatch.setattr(actors, "state_of", ray.actors.get)
     monkeypatch.setattr(actors, "RAFT_PEER", ray)
     monkeypatch.setattr(actors.ray, "kill", ray.kill)
     monkeypatch.setattr(actors.ray, "get", lambda *_, **__: None)
