@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, NoReturn
+from typing import Final
 
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.members.actors import ask_members, ask_membership, members_with_actors, peers_of
@@ -67,10 +67,6 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         f"find the unreachable members with {shell_command(None, 'status')}, and bring them back first"
     ),
 }
-
-
-def reject(group: str, reason: ChangeRejection) -> NoReturn:
-    raise MembershipError(with_group(_REJECTIONS[reason], group))
 
 
 @dataclass(eq=False)
@@ -154,7 +150,7 @@ class GroupLeader:
                 if isinstance(answer, ChangeRejected):
                     if answer.reason not in PASSING:
                         with outcome_unknown_if(may_be_logged):
-                            reject(self.group, answer.reason)
+                            raise MembershipError(with_group(_REJECTIONS[answer.reason], self.group))
                     why, may_be_done = answer.reason.value, was_unanswered
                 else:
                     why, may_be_done, was_unanswered = "the leader did not answer", True, True
