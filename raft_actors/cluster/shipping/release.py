@@ -107,10 +107,9 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
         return is_usable(OURS)
 
     def install() -> None:
-        if has_ours():
-            missing = [name for name in DEPENDENCIES if importlib.util.find_spec(name) is None]
-        else:
-            missing = [OURS, *(name for name in DEPENDENCIES if not is_usable(name))]
+        missing = [] if has_ours() else [OURS]
+        will_do = is_usable if missing or owns_process else importlib.util.find_spec  # a user's process keeps its own
+        missing += [name for name in DEPENDENCIES if not will_do(name)]
         sys.path[:0] = [os.fspath(unpack() / name) for name in missing]
 
     return install

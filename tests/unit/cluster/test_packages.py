@@ -184,6 +184,20 @@ def test_the_task_and_the_installer_load_without_our_package(monkeypatch: pytest
         assert task(["msgpack", "xxhash"]) == ["xxhash"]
 
 
+@pytest.mark.parametrize(("owns_process", "added"), [(True, ["/files/xxhash"]), (False, [])])
+def test_a_member_gets_a_dependency_that_is_too_old_on_a_node_with_this_release(
+    monkeypatch: pytest.MonkeyPatch, owns_process: bool, added: list[str]
+) -> None:
+    """The keeper's environment may bring raft-actors to a node that joins later, and nothing else."""
+    path = sys.path.copy()
+    monkeypatch.setattr(sys, "path", path.copy())
+    monkeypatch.setattr(release, "unpacker", lambda _: lambda: Path("/files"))
+    monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(get_actor_id=lambda: "an actor"))
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "3.1.9")
+    release.installer("key", owns_process=owns_process)()
+    assert sys.path == [*added, *path]
+
+
 def test_the_packages_are_ours_its_pinned_dependencies_and_those_of_the_machines_classes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
