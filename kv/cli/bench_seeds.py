@@ -41,7 +41,7 @@ from raft_actors.kv.cli.bench_simulated import simulate_experiment
 from raft_actors.kv.cli.demo_setup import fresh_name, ray_running
 from raft_actors.kv.cli.options import Common, say
 from raft_actors.kv.cli.progress import showing_progress
-from raft_actors.network.actors import head_timeout
+from raft_actors.network.actors import cancel_unfinished, head_timeout
 from raft_actors.network.head import ask_head
 from raft_actors.recording.files import replacing
 
@@ -253,6 +253,5 @@ def _as_ray_tasks(seeds: Sequence[_Seed], address: str) -> Iterator[_FinishedSee
                 "of raft-actors, or leave out --address."
             ) from failure
         finally:
-            for reference in running:
-                ray.cancel(reference)
+            cancel_unfinished(running)
             ray.wait(running, num_returns=len(running), timeout=CANCEL_S)

@@ -166,7 +166,7 @@ BANS = (
     Ban(
         names=("ray.cancel",),
         instead="Ray can abort a process that cancels a task which has just ended: use cancel_unfinished",
-        only_in=("raft_actors/cluster/*", "raft_actors/archive/*", "raft_actors/relay/*", "kv/admin/*"),
+        only_in=("raft_actors/cluster/*", "raft_actors/archive/*", "raft_actors/relay/*", "kv/admin/*", "kv/cli/*"),
     ),
     Ban(
         names=("print",),
