@@ -16,7 +16,7 @@ from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Part
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.simulation.durations import RangeMs, draw_us
-from raft_actors.simulation.member.surroundings import BaseMember, PeerCall, TimedSurroundings
+from raft_actors.simulation.member.surroundings import BaseMember, PeerCall, SimulatedCall, TimedSurroundings
 from raft_actors.simulation.observer import ObservedCall
 from raft_actors.simulation.timeline import SimulatedProcess
 
@@ -49,16 +49,16 @@ class SimulatedNetwork:
         dst = call.callee.member_id
         call.observed = ObservedCall(self._world.observer.call_began(call.src, dst, call.method, content, 0))
         message = Message(call.src, dst, call.method, Part.REQUEST)
-        arrive, lost = partial(call.callee.arrives, call), partial(self._lose, call)
+        arrive, lost = partial(call.callee.arrives, call), partial(self.lose, call)
         call.observed.copies = self.send(message, content, self._link_ms, None, arrive, lost)
 
     def reply(self, call: PeerCall, content: Any) -> None:
         message = Message(call.callee.member_id, call.src, call.method, Part.REPLY)
-        self.send(message, content, self._link_ms, call.caller, partial(_end, call, "ok"), partial(self._lose, call))
+        self.send(message, content, self._link_ms, call.caller, partial(call.end, "ok"), partial(self.lose, call))
 
     def fail(self, call: PeerCall, *, is_callee_dead: bool = False) -> None:
         range_ms = self._world.durations.dead_call_ms if is_callee_dead else self._link_ms
-        self._timeline.after(draw_us(self._rng, range_ms), call.caller, _end, call, "unavailable", None)
+        self._timeline.after(draw_us(self._rng, range_ms), call.caller, call.end, "unavailable", None)
 
     def notify(self, src: MemberId | str, callee: BaseMember, method: str, content: Any) -> None:
         """No caller waits for a one-way message, so its call ends when the message arrives or is dropped."""
@@ -70,11 +70,12 @@ class SimulatedNetwork:
         message = Message(src, callee.member_id, method, Part.REQUEST)
         self.send(message, content, self._link_ms, None, arrive, lambda _: observed.ended("dropped"), is_awaited=False)
 
-    def _lose(self, call: PeerCall, delay_us: int) -> None:
-        call.observed.lost(self._timeline.now_us, delay_us)
-        self._timeline.after(delay_us, call.caller, _end, call, "dropped", None)
-
     # -- any message --------------------------------------------------------------------------------------------------
+
+    def lose(self, call: SimulatedCall, delay_us: int) -> None:
+        """The request or a reply never arrives, which the caller finds out after `delay_us`."""
+        call.observed.lost(self._timeline.now_us, delay_us)
+        self._timeline.after(delay_us, call.caller, call.end, "dropped", None)
 
     def send(
         self,
@@ -141,10 +142,3 @@ class SimulatedNetwork:
         for seen in self.held():
             if not self._plan.holds(seen.message):
                 self.end_held(seen.number, arrive=True)
-
-
-def _end(call: PeerCall, outcome: str, content: Any) -> None:
-    if call.is_open:
-        call.is_open = False
-        call.observed.ended(outcome)
-        call.ended(content)

@@ -116,7 +116,7 @@ class World(TimedSurroundings):
             operations: How many operations the request carries, for the observer.
             process: The client's process, if that can pause or die.
         """
-        ClientCall(self.network, label, process, self.callee(process, member_id), method, done).begin(data, operations)
+        ClientCall(process, method, done, self.network, label, self.callee(process, member_id)).begin(data, operations)
 
     def callee(self, process: SimulatedProcess | None, number: MemberId) -> SimulatedMember:
         return self.members[number]

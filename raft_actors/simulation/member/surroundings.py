@@ -49,19 +49,32 @@ class BaseMember(ABC):
 
 
 @dataclass(slots=True, eq=False)
-class PeerCall:
-    """One call between peers: a Raft RPC, the fetch of a snapshot slice, or an invitation."""
+class SimulatedCall:
+    """A call of a peer or of a client, which ends once for its caller."""
 
-    caller: SimulatedProcess
-    src: MemberId
-    callee: BaseMember
+    caller: SimulatedProcess | None
+    """None for a client that can neither pause nor die."""
     method: str
     ended: Callable[[Any], object]
     """Takes the reply, or None if the call has failed."""
+    observed: ObservedCall = field(default_factory=ObservedCall, init=False)
+    is_open: bool = field(default=True, init=False)
+
+    def end(self, outcome: str, reply: Any) -> None:
+        if self.is_open:
+            self.is_open = False
+            self.observed.ended(outcome)
+            self.ended(reply)
+
+
+@dataclass(slots=True, eq=False)
+class PeerCall(SimulatedCall):
+    """One call between peers: a Raft RPC, the fetch of a snapshot slice, or an invitation."""
+
+    src: MemberId
+    callee: BaseMember
     rpc_id: RpcId | None = None
     """Only a Raft RPC has one."""
-    observed: ObservedCall = field(default_factory=ObservedCall)
-    is_open: bool = True
 
 
 class PeerNetwork(Protocol):

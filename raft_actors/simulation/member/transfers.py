@@ -69,7 +69,7 @@ class SliceTransfers:
                     self._step(SnapshotStep.FETCHED)
                 self._arrived(job, slice_, data)
 
-        call = PeerCall(self._process, self._member.member_id, callee, "read_snapshot", ended)
+        call = PeerCall(self._process, "read_snapshot", ended, self._member.member_id, callee)
         world.network.request(call, world.encoded(SLICE_REQUEST.encode, request))
 
     def serve(self, call: PeerCall, content: Any, read_slice: Callable[[SliceRequest], FoundSlice | None]) -> None:
