@@ -92,33 +92,23 @@ class SimulatedNetwork:
 
         Returns the number of copies."""
         effect = self._plan.outcome(message, self._rng, len(content) if type(content) is bytes else 0)
+
+        def deliver() -> None:
+            for delay_ms in effect.delays_ms:
+                self._timeline.after(1000 * delay_ms + draw_us(self._rng, latency_ms), receiver, arrive, content)
+
         if effect.held_until_healed:
             seen = HeldCall(next(self._held_numbers), message, self._timeline.now_us // 1000)
-            deliver = partial(self._deliver, effect.delays_ms, content, latency_ms, receiver, arrive)
             self._held[seen.number] = _Held(seen, deliver, lost)
         elif effect.delays_ms:
-            self._deliver(effect.delays_ms, content, latency_ms, receiver, arrive)
+            deliver()
         elif not is_awaited:
             lost(0)
+        elif effect.fails_after_ms is None:
+            lost(draw_us(self._rng, LOST_CALL_TIMEOUT_MS))
         else:
-            told_ms = effect.fails_after_ms
-            lost(
-                draw_us(self._rng, LOST_CALL_TIMEOUT_MS)
-                if told_ms is None
-                else 1000 * told_ms + draw_us(self._rng, latency_ms)
-            )
+            lost(1000 * effect.fails_after_ms + draw_us(self._rng, latency_ms))
         return len(effect.delays_ms)
-
-    def _deliver(
-        self,
-        delays_ms: tuple[int, ...],
-        content: object,
-        latency_ms: RangeMs,
-        receiver: SimulatedProcess | None,
-        arrive: Arrive,
-    ) -> None:
-        for delay_ms in delays_ms:
-            self._timeline.after(1000 * delay_ms + draw_us(self._rng, latency_ms), receiver, arrive, content)
 
     # -- held messages ------------------------------------------------------------------------------------------------
 
