@@ -15,11 +15,10 @@ from raft_actors.application.flushes import Flushes
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Genesis
-from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
 from raft_actors.peer.delivery.feed import ApplyCall
 from raft_actors.peer.disk_faults import WriteWatch
-from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.engine import PeerEngine, restored_state
 from raft_actors.peer.environment import ApplyDone, Done, Fetched, SliceLost, Transport
 from raft_actors.peer.event_journal import EventJournal
 from raft_actors.peer.runtime import Runtime
@@ -184,15 +183,7 @@ def runtime_of(
     failures: list[str] = []
     storage = MemoryStorage.open(disk, group=GROUP, member_id=MemberId(number))
     storage.write_genesis(genesis)
-    found = storage.recovered
-    state = State.restore(
-        settings=config.core(),
-        member_id=MemberId(number),
-        incarnation=found.incarnation,
-        genesis=genesis,
-        hard_state=found.hard_state,
-        entries=found.entries,
-    )
+    state = restored_state(storage.recovered, genesis, MemberId(number), config.core())
 
     def fail(why: str, failure: BaseException | None) -> None:
         failures.append(why)

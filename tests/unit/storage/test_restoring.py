@@ -22,6 +22,7 @@ from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Mem
 from raft_actors.core.state import State
 from raft_actors.core.types import EMPTY_SLOT, GENESIS_ID, CoreSettings, DirectoryId, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected, StorageError
+from raft_actors.peer.engine import restored_state
 from raft_actors.protocol.entries import successor_cluster_id, supersedes
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
@@ -119,16 +120,7 @@ def check_whole(storage: FileStorage) -> None:
 
 def begin(held: Recovered) -> State:
     assert held.genesis is not None
-    return State.restore(
-        settings=CoreSettings(),
-        member_id=MEMBER,
-        incarnation=held.incarnation,
-        genesis=held.genesis,
-        hard_state=held.hard_state,
-        entries=held.entries,
-        base=held.base,
-        snapshot=held.snapshot,
-    )
+    return restored_state(held, held.genesis, MEMBER, CoreSettings())
 
 
 # -- on a file system that loses what was not synced ------------------------------------------------------------------
