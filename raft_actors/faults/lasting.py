@@ -182,11 +182,10 @@ class LastingFaults(Generic[Process]):
         self.end_downtime(member, now_ns)
         self.down[member] = fault
 
-    def end_downtime(self, member: Node, now_ns: int) -> bool:
-        """Ends the kill that keeps the member down. Returns whether there was one."""
+    def end_downtime(self, member: Node, now_ns: int) -> None:
+        """Ends the kill that keeps the member down, if any."""
         if (fault := self.down.pop(member, None)) is not None:
             fault.ended_ns = now_ns
-        return fault is not None
 
 
 def _ns(seconds: float) -> int:

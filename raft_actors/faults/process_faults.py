@@ -161,9 +161,9 @@ class ProcessFaults:
         await self._inject(fault, processes, "kill_rest")  # Ray may have been faster
         self._note_killed(processes)
 
-    async def restart(self, node: Node) -> bool:
-        """Lets a member that is kept down run again, and returns whether it was down. Asks all agents, because any may
-        hold the member's directory lock. Raises `FaultUnanswered` if an agent that may hold the lock is silent."""
+    async def restart(self, node: Node) -> None:
+        """Lets a member that is kept down run again. Asks all agents, because any may hold the member's directory lock.
+        Raises `FaultUnanswered` if an agent that may hold the lock is silent."""
         member, asked = member_number(node), list(self._agents)
         answers = await asyncio.gather(
             *(self._ask(node_id, "unlock", member) for node_id in asked), return_exceptions=True
@@ -174,7 +174,6 @@ class ProcessFaults:
         if member in self._lasting.down and True not in answers and any(node_id in self._agents for node_id in silent):
             raise FaultUnanswered(f"no node agent confirmed that member {member} may run again: restart it once more")
         self._lasting.end_downtime(member, now_ns())
-        return True in answers
 
     async def wipe(self, node: Node) -> None:
         processes = await self._processes(member_number(node), None)
