@@ -124,9 +124,6 @@ class _InMemory(StoreScope, ProvidedBackend):
         with connecting_in(self):
             return kind(name, **options)  # there are no actors to ask
 
-    def check_version(self, name: str) -> None:
-        """The store runs this process's code."""
-
     def sender(self, name: str, **options: Any) -> SharedClient:
         return SharedClient(self.name, self.stand_in.make_client, sharing_key=_SHARING_KEY)
 

@@ -14,24 +14,17 @@ Every client imports this module, which therefore imports the management of clus
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import IntEnum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raft_actors.client import exit_flush
-from raft_actors.client.discovery import (
-    CONNECT_TIMEOUT_S,
-    RunningOptions,
-    check_running_version,
-    group_options,
-    may_have_faults,
-    recorder_of,
-)
+from raft_actors.client.discovery import CONNECT_TIMEOUT_S, RunningOptions, group_options, may_have_faults, recorder_of
 from raft_actors.client.shared_client import SharedClient, share_client
 from raft_actors.client.submitted import wait_for_submitted
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_or_default_s
-from raft_actors.errors import ConfigError, UnknownStore
+from raft_actors.errors import ConfigError
 from raft_actors.network.actors import connection, head_timeout, runtime_context
 from raft_actors.network.ray_internals import is_ray_client
 
@@ -97,12 +90,6 @@ class StoreBackend:
         group = self.name_of(name)
         with connecting_in(self):
             return self.run(lambda _: _connect(kind, group, connect_timeout_s, own_options, options), connect_timeout_s)
-
-    def check_version(self, name: str) -> None:
-        """Raises `IncompatibleVersion` like `connect`, for a client's copy. That may exist while no store runs."""
-        if (ray_connection := connection()) is not None:
-            with suppress(UnknownStore):
-                check_running_version(ray_connection, self.name_of(name))
 
     def stop(self, name: str, **options: Any) -> None:
         """`options` are those of `kv.shutdown`."""

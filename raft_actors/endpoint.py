@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from raft_actors.backends import RAY, Precedence, StoreBackend, backend_of, claimant_of
+from raft_actors.backends import RAY, Precedence, StoreBackend, backend_of, claimant_of, name_on_ray
+from raft_actors.client.discovery import check_running_version
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient
@@ -66,15 +67,13 @@ class Endpoint:
 def unpickled(kind: type[T], name: str, options: dict[str, Any], records: bool, *, is_store: bool) -> T:
     """Returns a client's copy. It records if the original did: a run that lacks its rows would be misjudged.
 
-    Raises `IncompatibleVersion` like `connect`.
+    Only such a copy contacts other processes. It raises `IncompatibleVersion` instead of joining another version's run.
     """
-    backend = backend_of("kv.Client", name) if is_store else backend_of("raft_actors.Group")
-    backend.check_version(name)
-    if backend.name_of(name) != name:  # another store replaces the one that the options describe
+    if is_store and name_on_ray(name) != name:  # another store replaces the one that the options describe
         options, records = options | {"faults": False, "likely_leader": None}, False
     with head_timeout(options.get("connect_timeout_s")):
         client: Any = kind.__new__(kind)
-        recorder = find_recorder(name, label=options.get("label")) if records else None
+        recorder = find_recorder(name, label=options.get("label"), check=check_running_version) if records else None
         # An earlier release accepted any options, and a state that holds such a client must still load.
         unchecked(type(client).__init__)(client, name, **options, record=recorder)
     client._endpoint.passes_on_recording = records and connection() is None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any, Final, TypedDict
 
 from ray.exceptions import RayError
@@ -16,16 +15,8 @@ from ray.exceptions import RayError
 from raft_actors._version import __version__
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.common.clock import TimeLimit
-from raft_actors.errors import HeadUnreachable, IncompatibleVersion, RecorderUnreachable
-from raft_actors.network.actors import (
-    connection,
-    find_actor,
-    head_timeout,
-    members_with,
-    require_ray,
-    result_of,
-    unknown_store,
-)
+from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
+from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of, unknown_store
 from raft_actors.network.names import faults_name, keeper_name, shell_command
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -106,17 +97,6 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
         time.sleep(POLL_S)  # the keeper is restarting
 
 
-@lru_cache(KEEPERS_MAX)
-def check_running_version(ray_connection: str, group: str) -> None:
-    """Makes the check of `group_options` for a client that needs no options. Raises like that function.
-
-    Once it has returned, the process does not repeat it in this Ray connection, because each of thousands of tasks may
-    bring a client. So a silent keeper or head node costs `CONNECT_TIMEOUT_S` only once.
-    """
-    with suppress(HeadUnreachable), head_timeout(CONNECT_TIMEOUT_S):
-        group_options(group, CONNECT_TIMEOUT_S, may_be_old=True)
-
-
 def _remember(keeper: Any, options: RunningOptions) -> None:
     """Caches the options, unless they are incomplete: the settings are unknown, or a recorder is still expected."""
     if options["settings"] is not None and (options.get("recorded") or not options["record_dir"]):
@@ -145,6 +125,13 @@ def check_version(group: str, version: str) -> None:
             "durable actors again, with the same namespace and name or the same key=; an actor with neither begins "
             "empty. To skip releases or to go back, see the page Upgrade in the manual"
         )
+
+
+def check_running_version(group: str) -> None:
+    """Calls `check_version` if the keeper answers one call. Does not wait for a keeper that is missing or dead."""
+    with suppress(RayError):
+        if (keeper := find_actor(keeper_name(group))) is not None:
+            check_version(group, result_of(keeper.options.remote(), CONNECT_TIMEOUT_S)["version"])
 
 
 def recorder_of(

@@ -36,7 +36,7 @@ import secrets
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary, ref
@@ -459,12 +459,17 @@ def _flush_at_exit() -> None:
 
 
 def find_recorder(
-    group: str, timeout_s: float = ANSWER_TIMEOUT_S, *, label: str | None = None, enrols: bool = True
+    group: str,
+    timeout_s: float = ANSWER_TIMEOUT_S,
+    *,
+    label: str | None = None,
+    enrols: bool = True,
+    check: Callable[[str], None] = lambda group: None,
 ) -> RemoteRecorder | None:
     """Returns the `RemoteRecorder` shared by this process's clients of the group; None if it is not recorded.
 
-    `label` is that of the connecting client. `enrols` is False for a caller that is no client.
-    Raises `RecorderUnreachable`.
+    `label` is that of the connecting client. `enrols` is False for a caller that is no client. `check` runs before
+    this process joins a run, and may raise to prevent that. Raises `RecorderUnreachable`.
     """
     if connection() is None:
         return None
@@ -474,6 +479,7 @@ def find_recorder(
         deadline = TimeLimit(timeout_s := min(timeout_s, ANSWER_TIMEOUT_S))
         recorder = next((recorder for recorder in _recorders() if recorder.is_for(actor)), None)
         if recorder is None:
+            check(group)
             recorder = RemoteRecorder(group, actor, *result_of(actor.join.remote(), timeout_s))
         if enrols:
             recorder.enrol(label or client_name(), max(SEND_INTERVAL_S, deadline.left_s))

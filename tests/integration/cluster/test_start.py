@@ -5,13 +5,11 @@ from __future__ import annotations
 import importlib
 import logging
 import os
-import pickle
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import pytest
 import ray
@@ -19,7 +17,6 @@ import ray
 import raft_actors
 from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
-from raft_actors.client import discovery
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
@@ -114,25 +111,6 @@ class TestStartingARunningStore:
         for call in (kv.start, kv.connect, kv.status):
             with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0.*running shutdown"):
                 call(running)
-        monkeypatch.undo()
-
-    @pytest.mark.parametrize("connect", [kv.connect, raft_actors.connect])
-    def test_another_version_cannot_unpickle_a_client(
-        self, running: str, connect: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        with connect(running) as client:
-            pickled = pickle.dumps(client)
-        discovery.check_running_version.cache_clear()
-        with monkeypatch.context() as patch:
-            patch.setattr(discovery, "__version__", "99.0")
-            patch.setattr(discovery, "_answers", {})
-            for _ in range(2):
-                with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0"):
-                    pickle.loads(pickled)
-            pickle.loads(pickle.dumps(kv.Client("stopped"))).close()
-        pickle.loads(pickled).close()
-        monkeypatch.setattr(discovery, "group_options", None)  # later copies ask nobody
-        pickle.loads(pickled).close()
         monkeypatch.undo()
 
     def test_faults_cannot_be_enabled_on_a_running_group(self, running: str) -> None:

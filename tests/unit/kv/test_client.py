@@ -318,7 +318,7 @@ class TestTheClientItself:
     def test_an_unpickled_client_records_if_the_original_did(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Otherwise its writes are missing in the run, and whoever reads them seems to have read what nobody wrote."""
         there = Rows()
-        monkeypatch.setattr(endpoint, "find_recorder", lambda group, label: {"recorded": there}.get(group))
+        monkeypatch.setattr(endpoint, "find_recorder", lambda group, **_: {"recorded": there}.get(group))
         given = Client("recorded", record=Rows())
         assert pickle.loads(pickle.dumps(given))._calls.records.recorder is there
         assert not pickle.loads(pickle.dumps(Client("recorded")))._calls.records.recorder.enabled

@@ -21,15 +21,15 @@ import pytest
 import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, OutOfMemoryError
 
-from raft_actors import analysis
-from raft_actors.client import remote_recorder
+from raft_actors import __version__, analysis, endpoint, kv
+from raft_actors.client import discovery, remote_recorder
 from raft_actors.client.discovery import recorder_of
 from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.common.system import boot_id
-from raft_actors.errors import RecorderUnreachable
+from raft_actors.errors import IncompatibleVersion, RecorderUnreachable
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CallMeasurement
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.process.interface import LocalProcess
@@ -260,6 +260,28 @@ class TestEnrolment:
         client = find_recorder("g", label=label, **options)
         assert client is not None
         return client
+
+    @pytest.mark.parametrize("keeper", ["of another version", "of this version", "silent", "missing"])
+    def test_an_unpickled_client_joins_no_run_of_another_version(
+        self, run: RunRecorder, monkeypatch: pytest.MonkeyPatch, keeper: str
+    ) -> None:
+        version = "1.0.0" if keeper == "of another version" else __version__
+        options = Mock(side_effect=unanswered if keeper == "silent" else lambda: {"version": version})
+        actor = None if keeper == "missing" else SimpleNamespace(options=SimpleNamespace(remote=options))
+        monkeypatch.setattr(discovery, "find_actor", lambda name: actor)
+        monkeypatch.setattr(discovery, "result_of", lambda ref, timeout_s: ref)
+        monkeypatch.setattr(endpoint, "connection", lambda: "this one")
+        pickle.loads(pickle.dumps(kv.Client("g")))
+        assert not options.called, "a copy that does not record must not wait for another process"
+        pickled = pickle.dumps(kv.Client("g", record=Mock(enabled=True)))
+        if keeper == "of another version":
+            with pytest.raises(IncompatibleVersion, match=r"runs raft-actors 1\.0\.0"):
+                pickle.loads(pickled)
+        else:
+            (joined,) = {pickle.loads(pickled)._calls.records.recorder for _ in range(2)}
+            assert options.call_count == (keeper != "missing")
+            joined.close()
+        assert analysis.load_run(run.close()).gaps == []
 
     def test_a_silent_process_is_a_gap_with_its_newest_labels(self, run: RunRecorder) -> None:
         (client,) = {self.connect(label) for label in "abcdefb"}
