@@ -124,6 +124,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.WORKER_EXIT: lambda: internals.before_worker_exit(lambda: None),
     internals.RAY_CLIENT: connection,
     internals.RAY_CLIENT_DISCONNECT: internals.ray_client_connection,
+    internals.ZERO_COUNTS: lambda: internals.export_zero(None, {}),
     internals.QUIET_GET: lambda: result_of(ray.put(1), PATIENCE_S),
     internals.METHOD_OPTIONS: lambda: kv.start(STORE),
     actor_internals.ACTOR_CLASSES: define_durable_actor,
@@ -231,6 +232,10 @@ def test_the_whole_table_of_actors_agrees_with_single_rows(ray_cluster: None) ->
 @pytest.mark.parametrize("place", ["ray._private.no_such_module", "ray/no_such_file.py"])
 def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
     assert internals._look_up(f"{place}:name") is internals.MISSING
+
+
+def test_the_slow_test_below_has_a_use_of_every_ability() -> None:
+    assert [ability.loss for ability in internals.ABILITIES if ability not in USES] == []
 
 
 @pytest.mark.slow_cluster

@@ -239,7 +239,8 @@ def top_level_and_nested_refs(log):
 
 @on_ray(
     (
-        [[["late"], ["never", "early"]], [["late", "early"], ["never"]], [["late", "early"], ["never"]]],
+        [[["late", "early"], ["never"]], [["late", "early"], ["never"]]],
+        True,
         ("ValueError", "ValueError", ([], [])),
     )
 )
@@ -247,10 +248,12 @@ def wait_keeps_the_order_of_its_input(log):
     never, late, early = gated(log, "end"), gated(log, "go"), gated(log, "begin")
     names = {never: "never", late: "late", early: "early"}
     log.add("begin"), ray.get(early), log.add("go"), ray.get(late)
-    seen = [ray.wait([never, late, early], num_returns=n, timeout=0.3) for n in (1, 2, 3)]
+    seen = [ray.wait([never, late, early], num_returns=n, timeout=0.3) for n in (2, 3)]
+    one = ray.wait([never, late, early], timeout=0.3)  # Ray returns either of the two that are ready
+    is_one_of_them = one in (([late], [never, early]), ([early], [never, late]))
     errors = attempt(ray.wait, [early, early]), attempt(ray.wait, [early], num_returns=2), ray.wait([])
     log.add("end")
-    return [[[names[ref] for ref in part] for part in each] for each in seen], errors
+    return [[[names[ref] for ref in part] for part in each] for each in seen], is_one_of_them, errors
 
 
 @on_ray(("GetTimeoutError", "GetTimeoutError", 1, "done"))
