@@ -19,6 +19,7 @@ import ray
 
 from raft_actors import RaftConfig, faults, kv
 from raft_actors.application.settings import HASH_POINT_INTERVAL
+from raft_actors.core.snapshotting import KEPT_SNAPSHOTS_MAX
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, TransferFailed
 from raft_actors.faults import Faults
@@ -196,7 +197,8 @@ def leave_one_behind(injector: Faults, near: kv.Client) -> tuple[int, int]:
     leads = leader_of(NAME)
     behind = others_of_three(leads)[0]
     injector.kill(behind, stay_down=True)
-    for _ in range(2):  # logs begin at the snapshot before the newest
+    # Logs begin at the snapshot before the newest, or earlier for a member that has just fetched one in another test.
+    for _ in range(2 + KEPT_SNAPSHOTS_MAX):
         applied = row_of(NAME, leads).last_applied
         for number in range(8):
             near.put_many({f"s{number}.{part}": "x" * 16_000 for part in range(3)}, timeout_s=PATIENT_S)
