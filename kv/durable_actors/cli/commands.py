@@ -7,7 +7,6 @@ from dataclasses import asdict, replace
 from typing import Any, Final
 
 import click
-from rich import filesize
 
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
@@ -80,11 +79,17 @@ def _rows(
     return rows
 
 
+def _size_text(size_bytes: int) -> str:
+    from rich import filesize  # a help text must not wait for it
+
+    return filesize.decimal(size_bytes)
+
+
 def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
     when = state.last_commit
     if output != "table":
         return asdict(state) | {"last_commit": when and when.isoformat()}
-    sizes = {"size": filesize.decimal(state.size_bytes), "quota_use": filesize.decimal(state.quota_bytes)}
+    sizes = {"size": _size_text(state.size_bytes), "quota_use": _size_text(state.quota_bytes)}
     return asdict(state) | sizes | {"last_commit": when and ago(when.timestamp())}
 
 
@@ -177,7 +182,7 @@ def _description(store: kv.Client, key: str, output: str) -> str:
     if output != "table":
         details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
         return document_text(summary | {"attribute_types": types, "messages": timers} | details, output)
-    rows = [{"attribute": name, "size": filesize.decimal(size), "type": types[name]} for name, size in sizes.items()]
+    rows = [{"attribute": name, "size": _size_text(size), "type": types[name]} for name, size in sizes.items()]
     rows += [{"attribute": name, "size": "not saved", "type": f"({reason})"} for name, reason in unsaved.items()]
     tables = [rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "type"))]
     tables += [rows_text(timers, output, TIMER_COLUMNS)] if timers else []
