@@ -21,7 +21,7 @@ from raft_actors.application.applier import Applier
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
-from raft_actors.client.sender import Servers
+from raft_actors.client.route import Servers
 from raft_actors.common.clock import monotonic_ms
 from raft_actors.core.entries import Command, Entry, Noop, Payload
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term

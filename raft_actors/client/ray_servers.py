@@ -33,7 +33,7 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ObjectStoreFullError, OutOfDiskError, PendingCallsLimitExceeded, RayError, RayTaskError
 
-from raft_actors.client.sender import Servers
+from raft_actors.client.route import Servers
 from raft_actors.client.timeouts import finite_s
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.failures import describe
@@ -247,7 +247,7 @@ class RayServers(Servers):
 
     def begin(self, member_id: MemberId, method: str, data: bytes, done: Done, operations: int = 0) -> bool:
         """Begins a call, whose answer goes to `done`; None if the call failed. Returns False if the call was certainly
-        not sent, and `done` is then never called (`Servers.begin` in sender.py).
+        not sent, and `done` is then never called (`Servers.begin` in route.py).
 
         So an unsent call must take its callback back before it returns False. If `_follow_connection` was quicker, and
         has already reported the call to `done` as failed, the result is True.
@@ -279,7 +279,7 @@ class RayServers(Servers):
 
     def exchange(self, member_id: MemberId, method: str, data: bytes, timeout_s: float) -> bytes | None:
         """Makes a call on a socket, and blocks for the answer; None if the call failed or timed out. Raises `NotSent`
-        if only `begin` can make the call (`Servers.exchange` in sender.py)."""
+        if only `begin` can make the call (`Servers.exchange` in route.py)."""
         server, dst = self._servers.get(member_id), f"s{member_id}"
         if server is None or connection() != server.connection or not self._wire.is_clear(dst, method):
             raise NotSent

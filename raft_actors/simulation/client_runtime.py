@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 
-from raft_actors.client.sender import Servers
+from raft_actors.client.route import Servers
 from raft_actors.common.clock import ClientRuntime, Step, TimedQueue, Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, UnsupportedEnvironment
@@ -179,7 +179,7 @@ class _SimulatedEvent(threading.Event):
 
 
 class SimulatedServers(Servers):
-    """The `Servers` of client/sender.py, for one client of a simulated world.
+    """The `Servers` of client/route.py, for one client of a simulated world.
 
     The fast path's call is left to `begin`, as on Ray under a fault. That takes no virtual time.
     """

@@ -15,7 +15,8 @@ from typing import Any, Final
 from unittest import mock
 
 from raft_actors.client.operation import Operation
-from raft_actors.client.sender import GroupClient, Servers, _HandedOver
+from raft_actors.client.route import Servers
+from raft_actors.client.sender import GroupClient, _HandedOver
 from raft_actors.common.clock import ClientRuntime, Step
 from raft_actors.kv.recipes import lease, queue_calls
 
