@@ -141,7 +141,8 @@ def _without_majority(
         cure = f"run {command}, which loses the writes that member {survivor} lacks"
     else:
         damaged = ", move the damaged directories away" if state.health.stopped else ""
-        cure = f"run {shell_command(group, 'shutdown')}{damaged}, and then restore a backup or start an empty store"
+        shutdown = f"{shell_command(group, 'shutdown')} (it stops the store even if it reports the loss as an error)"
+        cure = f"run {shutdown}{damaged}, and then restore a backup or start an empty store"
     return (
         f"the store has no majority without {members_named(lost)}, so no member can be replaced: bring the missing "
         f"data back, or, if that data is lost permanently, {cure}"

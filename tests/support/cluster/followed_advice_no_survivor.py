@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raft_actors import kv
+from raft_actors.cluster.caller.shutdown import NO_DATA
 from tests.support.cluster.followed_advice import ADDRESSES, NAME, SHELL, advised, follow
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import PATIENCE_S
@@ -28,7 +29,8 @@ def main(root: Path) -> dict[str, Any]:
     nodes.add("a1", ADDRESSES["a1"], labels)
     kv.start(NAME, **options).close()
     saw["no archive"] = replace_node("a1", "b1")
-    SHELL.out(*saw["no archive"])
+    stopped = SHELL.run(*saw["no archive"])  # it reports the loss if an empty member already runs on the new node
+    assert stopped.exit_code == 0 or f"was shut down, but with errors: {NO_DATA};" in stopped.output, stopped.output
     with kv.start(NAME, storage_path=root / "archive", **options) as store:
         store.put("key", 1, timeout_s=PATIENCE_S)
         store.flush(timeout_s=PATIENCE_S)
