@@ -72,7 +72,7 @@ class MonotonicClock:
 
 
 class TimeLimit:
-    """The deadline that the steps of one call share. Of several on one clock, `min` gives the earliest."""
+    """A deadline for all steps of one call. `min(a, b)` is the earlier deadline, if both use the same clock."""
 
     def __init__(self, timeout_s: float, now_s: Callable[[], float] | None = None) -> None:
         """The deadline is `timeout_s` seconds from now. `now_s` is the clock; by default the monotonic one."""

@@ -47,6 +47,7 @@ class Variables(pickle.Pickler):
         self._roots: list[object] = []
         """The functions and the arguments of `Simulation.task`."""
         self._arguments: list[tuple[str, int, object]] = []
+        """Each task's arguments, as a named variable for the queue of `read`."""
         self.caches: dict[tuple[Any, str], Any] = {}
         """By module or class, and name."""
         self.is_check_due = False
