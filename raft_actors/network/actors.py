@@ -352,7 +352,7 @@ def cancel_unfinished(refs: Iterable[Any], *, force: bool = False) -> None:
     """Cancels those of these tasks that have not ended. `force` kills their workers.
 
     Ray 2.61 can abort a process that cancels a task just after its result has arrived ("Tried to complete task that
-    was not pending").
+    was not pending"), so do not call this on tasks that are about to end. An actor's call may be cancelled directly.
     """
     for ref in refs:
         if not ray.wait([ref], timeout=0)[0]:

@@ -166,7 +166,8 @@ BANS = (
     Ban(
         names=("ray.cancel",),
         instead="Ray can abort a process that cancels a task which has just ended: use cancel_unfinished",
-        only_in=("raft_actors/cluster/*", "raft_actors/archive/*", "raft_actors/relay/*", "kv/admin/*", "kv/cli/*"),
+        # The last two cancel actors' calls, which is safe.
+        allowed_in=("raft_actors/network/actors.py", "raft_actors/client/task_cpu.py", "*/entities/host/host_actor.py"),
     ),
     Ban(
         names=("print",),

@@ -201,6 +201,7 @@ def result_rows(results: Results) -> list[dict[str, str]]:
     rows += [
         ("calls a second with one host", "restate", HERE, "per_s"),
         ("calls a second of Restate, under the same load", "restate", RESTATE, "per_s"),
+        ("calls a second of an empty async actor, under the same load", "restate", PLAIN, "per_s"),
     ]
     return [
         {"measure": title, "result": short(median(turn[measure] for turn in results[part][contender]))}
