@@ -90,7 +90,9 @@ def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
         "durable-rivals": dict.fromkeys(
             COUNTER_SHAPES, dict.fromkeys(CONTENDERS, fast) | {CONTENDERS[0]: [{"per_s": 1200.0}]}
         ),
-        "entities": {"restate": {HERE: [{"per_s": 5.0}], "Restate": [{"per_s": 10.0}]}},
+        "entities": {
+            "restate": {HERE: [{"per_s": 5.0}], "Restate": [{"per_s": 10.0}], "empty Ray actor": [{"per_s": 15.0}]}
+        },
         "capacity": {"list": {HERE: [{"sessions": 2, "quota_bytes": 2**20, "cpu_ms": 1}]}},
         "large-restart": steps,
         "large-replace": steps,

@@ -178,11 +178,12 @@ def all_nodes_have(packages: Sequence[Package], node_ids: Sequence[str], timeout
 def _all_complete(refs: Mapping[str, Any], timeout_s: float) -> bool:
     """Whether every node answers in time that it lacks nothing."""
     limit = TimeLimit(timeout_s)
-    is_complete = all(answer_of(ref, limit.left_s) == [] for ref in refs.values())
+    if all(answer_of(ref, limit.left_s) == [] for ref in refs.values()):
+        return True
     # If pip has failed on one node, the other tasks are probably about to end, which is when a cancel is risky.
     wait_for_all(list(refs.values()), min(STRAGGLERS_S, limit.left_s))
     cancel_unfinished(refs.values())
-    return is_complete
+    return False
 
 
 def _missing(

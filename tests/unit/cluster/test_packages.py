@@ -86,6 +86,16 @@ class TestTheKeepersEnvironment:
         nodes.lacks, nodes.without_pip = {node: ["raft_actors", "xxhash"] for node in "ab"}, ["b"]
         assert nodes.environment(OURS, XXHASH) == {"py_modules": ["gcs://raft_actors", "gcs://xxhash"]}
 
+    def test_after_pip_fails_on_one_node_the_others_may_end_before_they_are_cancelled(
+        self, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        steps = []
+        monkeypatch.setattr(packages, "wait_for_all", lambda _, timeout_s: steps.append(timeout_s))
+        monkeypatch.setattr(packages, "cancel_unfinished", lambda _: steps.append("cancel"))
+        nodes.lacks, nodes.without_pip = {node: ["raft_actors", "xxhash"] for node in "ab"}, ["a"]
+        nodes.environment(OURS, XXHASH)
+        assert steps[-2:] == [packages.STRAGGLERS_S, "cancel"]
+
     def test_the_users_own_environment_is_kept(self, nodes: Nodes) -> None:
         nodes.lacks = {"head": ["raft_actors", "xxhash"]}
         assert nodes.environment(OURS, XXHASH, uv=["numpy"], py_modules=["s3://mine.zip"]) == {
