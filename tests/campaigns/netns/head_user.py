@@ -19,6 +19,7 @@ import ray
 from raft_actors import kv
 from tests.campaigns.chaos.members import rack_of
 from tests.support.cluster.without_head import NAME, attempt, operations, prepare
+from tests.support.cluster.world import eventually
 
 ACKNOWLEDGED: Final = "acknowledged"
 """A file with a line for each acknowledged write: its key, and UTC in seconds."""
@@ -54,7 +55,8 @@ def main(address: str, directory: Path) -> None:
         match line.strip():
             case "write":
                 newcomer, backup = prepare(store, directory, label_selector={"rack": rack_of(2)})
-                kv.membership(NAME).move_leader(0, timeout_s=60.0)  # the worst case: the leader is lost with the head
+                # The worst case: the leader is lost with the head. On a busy machine, a transfer can be given up.
+                eventually(lambda: kv.membership(NAME).move_leader(0, timeout_s=60.0) == 0)
                 threading.Thread(target=_write_for_ever, args=(store, directory), daemon=True).start()
                 _answer(None)
             case "call":

@@ -15,12 +15,19 @@ import pytest
 import ray
 
 from raft_actors import faults, kv
-from raft_actors.core.types import MemberId
 from raft_actors.errors import PeerFailed
 from raft_actors.faults import Faults
 from raft_actors.faults.model.rules import Part
-from raft_actors.network.names import NAMESPACE, peer_name
-from tests.support.cluster.world import Load, actors_of, eventually, killed_in_time, others_of_three
+from raft_actors.network.names import NAMESPACE
+from tests.support.cluster.world import (
+    Load,
+    actors_of,
+    compact_logs,
+    eventually,
+    killed_in_time,
+    others_of_three,
+    save_snapshot,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
@@ -55,11 +62,6 @@ def objects() -> int:
 def peers_of(group: str) -> list[Any]:
     """Returns the handles of the group's peers."""
     return [ray.get_actor(name, namespace=NAMESPACE) for name in actors_of(group) if ":peer:" in name]
-
-
-def save_snapshot(peer: Any) -> None:
-    """Takes a snapshot. Retries while the member's application is still starting."""
-    eventually(lambda: ray.get(peer.save_snapshot.remote(20.0), timeout=30.0) is not None)
 
 
 def start_and_shut_down(name: str, data_dir: str) -> None:
@@ -98,13 +100,8 @@ def fault_each_member(injector: Faults) -> None:
 
 
 def save_snapshots(injector: Faults, *members: int) -> None:
-    """Takes two snapshots on each member, because a log is compacted only up to the second newest."""
     with kv.connect(injector.group) as client:
-        for number in range(2):
-            client.put("saved", number, timeout_s=PATIENT_S)
-            for member in members:
-                peer = ray.get_actor(peer_name(injector.group, MemberId(member)), namespace=NAMESPACE)
-                save_snapshot(peer)
+        compact_logs(client, *members)
 
 
 def stall_snapshot_fetch(injector: Faults) -> None:

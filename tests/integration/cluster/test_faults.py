@@ -42,6 +42,7 @@ from tests.support.cluster.world import (
     actors_of,
     all_running,
     checks_every_event,
+    compact_logs,
     eventually,
     leader_of,
     others_of_three,
@@ -562,7 +563,7 @@ def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     ended = max(row.commit_index or 0 for row in kv.status(NAME).members)
     for number in range(40):
         client.put_many({f"k{number}.{part}": "x" * 16_000 for part in range(4)}, timeout_s=PATIENT_S)
-    eventually(lambda: all((row_of(NAME, other).snapshot_index or 0) > ended for other in others_of_three(behind)))
+    compact_logs(client, *others_of_three(behind))
     return behind, ended
 
 

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import pytest
@@ -19,7 +18,6 @@ import ray
 
 from raft_actors import RaftConfig, faults, kv
 from raft_actors.application.settings import HASH_POINT_INTERVAL
-from raft_actors.core.snapshotting import KEPT_SNAPSHOTS_MAX
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, TransferFailed
 from raft_actors.faults import Faults
@@ -28,7 +26,15 @@ from raft_actors.kv.protocol.requests import Requests
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from tests.integration.cluster.judging import checking_linearizability
-from tests.support.cluster.world import all_running, eventually, leader_of, others_of_three, row_of, shutting_down
+from tests.support.cluster.world import (
+    all_running,
+    compact_logs,
+    eventually,
+    leader_of,
+    others_of_three,
+    row_of,
+    shutting_down,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster]
 
@@ -197,18 +203,11 @@ def leave_one_behind(injector: Faults, near: kv.Client) -> tuple[int, int]:
     leads = leader_of(NAME)
     behind = others_of_three(leads)[0]
     injector.kill(behind, stay_down=True)
-    # Logs begin at the snapshot before the newest, or earlier for a member that has just fetched one in another test.
-    for _ in range(2 + KEPT_SNAPSHOTS_MAX):
-        applied = row_of(NAME, leads).last_applied
-        for number in range(8):
-            near.put_many({f"s{number}.{part}": "x" * 16_000 for part in range(3)}, timeout_s=PATIENT_S)
-        eventually(partial(have_snapshots_after, applied, others_of_three(behind)))
+    for number in range(8):
+        near.put_many({f"s{number}.{part}": "x" * 16_000 for part in range(3)}, timeout_s=PATIENT_S)
+    compact_logs(near, *others_of_three(behind))
     assert row_of(NAME, leads).role == "leader", "the leader went, and nothing was wrong with its majority"
     return leads, behind
-
-
-def have_snapshots_after(index: int, members: list[int]) -> bool:
-    return all(row_of(NAME, member).snapshot_index > index for member in members)
 
 
 @pytest.mark.catalogue

@@ -29,6 +29,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.status import MemberStatus
+from raft_actors.core.snapshotting import KEPT_SNAPSHOTS_MAX
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, PeerFailed, UnknownStore
 from raft_actors.network.names import NAMESPACE, keeper_name, peer_name, server_name
@@ -183,6 +184,22 @@ def row_of(group: str, member: int) -> MemberStatus:
 def leader_of(group: str) -> int:
     """Waits until all members run and one leads, and returns the leader's id."""
     return eventually(lambda: [row for row in all_running(group) if row.role == "leader"])[0].id
+
+
+def save_snapshot(peer: Any) -> None:
+    """Takes a snapshot. Retries while the member's application is still starting."""
+    eventually(lambda: ray.get(peer.save_snapshot.remote(20.0), timeout=30.0) is not None)
+
+
+def compact_logs(store: kv.Client, *members: int) -> None:
+    """Compacts the logs of these members past all earlier writes, so that a member that is down needs a snapshot.
+
+    One snapshot is not enough: a log begins at the snapshot before the newest, and earlier while a member catches up.
+    """
+    for number in range(2 + KEPT_SNAPSHOTS_MAX):
+        store.put("compacted", number, timeout_s=PATIENCE_S)
+        for member in members:
+            save_snapshot(ray.get_actor(peer_name(store.group, MemberId(member)), namespace=NAMESPACE))
 
 
 def others_of_three(member: int) -> list[int]:
