@@ -72,7 +72,10 @@ class MonotonicClock:
 
 
 class TimeLimit:
-    """A deadline for all steps of one call. `min(a, b)` is the earlier deadline, if both use the same clock."""
+    """The deadline of a call that has several steps. Each step uses the remaining time as its timeout.
+
+    Deadlines that use the same clock can be compared with `<`, so `min` returns the earliest deadline.
+    """
 
     def __init__(self, timeout_s: float, now_s: Callable[[], float] | None = None) -> None:
         """The deadline is `timeout_s` seconds from now. `now_s` is the clock; by default the monotonic one."""

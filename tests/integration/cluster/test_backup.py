@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import ray
@@ -38,7 +37,16 @@ from raft_actors.storage.inspection import member_path, quarantine
 from raft_actors.storage.restoring import RestoreTarget, RestoreWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, has_ended, shutting_down
+from tests.support.cluster.world import (
+    FAST,
+    Load,
+    actors_of,
+    all_running,
+    eventually,
+    has_ended,
+    peer_of,
+    shutting_down,
+)
 from tests.support.s3 import S3
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -177,10 +185,6 @@ class TestSaveAndRestore:
         with pytest.raises(UnknownStore, match="no store 'nobody' runs"):
             kv.admin.save_snapshot("nobody", str(tmp_path / "file"))
         assert not list(tmp_path.iterdir())
-
-
-def peer_of(name: str, member: int) -> Any:
-    return ray.get_actor(peer_name(name, MemberId(member)), namespace=NAMESPACE)
 
 
 def lose(name: str, member: int, data_dir: Path, to: Path) -> None:

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -17,9 +16,7 @@ import ray
 import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
-from raft_actors.core.types import MemberId
 from raft_actors.errors import BackupError, OperationError
-from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.world import (
     FAST,
     Load,
@@ -27,6 +24,7 @@ from tests.support.cluster.world import (
     all_running,
     eventually,
     kill_process,
+    peer_of,
     row_of,
     shutting_down,
 )
@@ -61,10 +59,6 @@ def healthy(store: kv.Client) -> None:
 
 def members() -> tuple[MemberStatus, ...]:
     return kv.status(NAME).members
-
-
-def peer_of(group: str, member: int) -> Any:
-    return ray.get_actor(peer_name(group, MemberId(member)), namespace=NAMESPACE)
 
 
 def fill(store: kv.Client, prefix: str, count: int = 60) -> dict[str, str]:

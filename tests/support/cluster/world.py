@@ -134,9 +134,13 @@ def actors_of(group: str) -> list[str]:
     return sorted(name for name in names if name.startswith(f"raft:{group}:"))
 
 
+def peer_of(group: str, member: int) -> Any:
+    return ray.get_actor(peer_name(group, MemberId(member)), namespace=NAMESPACE)
+
+
 def checks_every_event(group: str, member_id: int) -> bool:
     """Whether the member's running peer checks its whole state after every event."""
-    peer = ray.get_actor(peer_name(group, MemberId(member_id)), namespace=NAMESPACE)
+    peer = peer_of(group, member_id)
     asked = peer.__ray_call__.remote(lambda self: self.runtime is not None and self.runtime.engine._check_every_event)
     return bool(ray.get(asked, timeout=PATIENCE_S))
 
@@ -199,7 +203,7 @@ def compact_logs(store: kv.Client, *members: int) -> None:
     for _ in range(2 + KEPT_SNAPSHOTS_MAX):
         store.put("compacted", 1, timeout_s=PATIENCE_S)  # `Load.check` expects 1 under every key
         for member in members:
-            save_snapshot(ray.get_actor(peer_name(store.group, MemberId(member)), namespace=NAMESPACE))
+            save_snapshot(peer_of(store.group, member))
 
 
 def others_of_three(member: int) -> list[int]:
