@@ -23,7 +23,7 @@ jobs:
           fetch-depth: 0 # the tests of upgrades take earlier releases from the history
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - if: matrix.part == 'test-libraries'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
@@ -37,5 +37,5 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test-newest-ray

@@ -78,7 +78,7 @@ def record(directory: str) -> analysis.Run:
 
 def main() -> int:
     if shutil.which("node") is None:
-        print("perfetto cannot run here: it needs Node.js 20 or newer", file=sys.stderr)
+        print("perfetto cannot run here: it needs Node.js 26", file=sys.stderr)
         return 2
     if not INSTALLED.exists():
         subprocess.check_call(

@@ -55,7 +55,7 @@ UPLOAD_LOG: Final = logging.getLogger("raft_actors.cluster.upload")
 OURS: Final = "raft_actors"
 RELEASE_PREFIX: Final = "raft-actors-files-"
 """Begins the key of a release's files on Ray's head, and the name of their folder on a node (release.py)."""
-DEPENDENCIES: Final = {"cloudpickle": (3, 0), "msgpack": (1, 0, 5), "xxhash": (3, 2)}
+DEPENDENCIES: Final = {"cloudpickle": (3, 1), "msgpack": (1, 2), "xxhash": (4, 1)}
 """The oldest usable version of each package that members import, unless every Ray has a usable version."""
 FOR_BUCKETS: Final = {"obstore": (0, 12, 1), "typing_extensions": ()}
 """The further packages that an archive in a cloud's object store needs, with their oldest usable versions."""

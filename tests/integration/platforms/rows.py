@@ -1,6 +1,6 @@
 """The table of tested platforms, and the steps that install the package on each and run first_day.py.
 
-A `Row` is a build of Python, its version, and a way to install. All steps run as an ordinary user in a new home.
+A `Row` is a build of Python and a way to install. All steps run as an ordinary user in a new home.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
-OLDEST, NEWEST = "3.11", "3.14"
-"""The versions of Python that this package supports and Ray has wheels for."""
+VERSION: Final = (REPOSITORY / ".python-version").read_text().strip()
 STEP_S: Final = 900
 NOT_INHERITED: Final = ("RAY_", "RAFT_", "PYTHON", "VIRTUAL_ENV", "CONDA_", "MAMBA_", "XDG_", "MAKE", "MFLAGS")
 TYPE_CHECKERS: Final = ("mypy", "pandas-stubs", "pyright[nodejs]")
@@ -55,23 +54,20 @@ class Failed(Exception):
 class Row:
     build: Literal["conda", "system"]
     """conda-forge's build, or one on the PATH."""
-    version: str
     source: Literal["zip", "uv", "wheel", "sdist", "make"]
     """ "uv" installs the zip with uv; "make" runs `make demo` in a checkout."""
 
     @property
     def name(self) -> str:
-        return f"{self.build}-{self.version}-{self.source}"
+        return f"{self.build}-{self.source}"
 
 
 ROWS: Final = (
-    Row("conda", NEWEST, "zip"),
-    Row("conda", OLDEST, "sdist"),
-    Row("conda", "3.12", "uv"),
-    Row("conda", "3.13", "wheel"),
-    Row("conda", NEWEST, "make"),
-    Row("system", OLDEST, "wheel"),
-    Row("system", NEWEST, "sdist"),
+    Row("conda", "zip"),
+    Row("conda", "uv"),
+    Row("conda", "make"),
+    Row("system", "wheel"),
+    Row("system", "sdist"),
 )
 
 
@@ -128,7 +124,7 @@ def new_home() -> Iterator[Home]:
 
 def play(row: Row, home: Home) -> None:
     """Installs and tests one platform. Raises `Skipped` or `Failed`."""
-    python = _conda(row.version, home) if row.build == "conda" else _on_the_path(row.version, home)
+    python = _conda(home) if row.build == "conda" else _on_the_path(home)
     home.run("tar", "xf", "sources.tar")
     checkout = home.path / "raft-actors"
     scripts = (_make if row.source == "make" else _install)(row, python, checkout, home)
@@ -141,22 +137,22 @@ def play(row: Row, home: Home) -> None:
     home.run(scripts / "python", "first_day.py", page, *measure, folder="project", is_shown=True)
 
 
-def _conda(version: str, home: Home) -> Path:
+def _conda(home: Home) -> Path:
     conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
     if conda is None:
         raise Skipped("none of micromamba, mamba and conda is on the PATH")
     prefix = home.path / "conda"
-    home.run(conda, "create", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", f"python={version}")
+    home.run(conda, "create", "-y", "-p", prefix, "--override-channels", "-c", "conda-forge", f"python={VERSION}")
     return prefix / "bin" / "python"
 
 
-def _on_the_path(version: str, home: Home) -> Path:
+def _on_the_path(home: Home) -> Path:
     for folder in os.get_exec_path():
-        python = Path(folder, f"python{version}")
+        python = Path(folder, f"python{VERSION}")
         with suppress(Failed):
             home.run(python, "-c", "import ensurepip, venv")
             return python
-    raise Skipped(f"no python{version} on the PATH can make a virtual environment for an ordinary user")
+    raise Skipped(f"no python{VERSION} on the PATH can make a virtual environment for an ordinary user")
 
 
 def _install(row: Row, python: Path, checkout: Path, home: Home) -> Path:

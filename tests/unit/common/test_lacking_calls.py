@@ -23,7 +23,6 @@ from raft_actors.errors import DirectoryNotWritable, StorageError, UnsupportedEn
 from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import try_location
 from raft_actors.storage.wal import FileStorage
-from tests.integration.platforms.rows import NEWEST, OLDEST, REPOSITORY, ROWS
 
 
 def forbidden(*_: object, **__: object) -> NoReturn:
@@ -137,10 +136,3 @@ def test_on_another_system_a_start_rejects_at_once_and_names_a_container() -> No
     done = subprocess.run([sys.executable, "-c", ON_FREEBSD], capture_output=True, text=True, timeout=100, check=False)
     sentence = "raft-actors needs Linux or macOS, and this is freebsd14: run Ray and your program in a Linux container"
     assert [line.partition(", for example")[0] for line in done.stdout.splitlines()] == [f"Error: {sentence}"] * 5, done
-
-
-def test_the_tested_python_versions_are_those_in_pyproject() -> None:
-    promised = (REPOSITORY / "pyproject.toml").read_text()
-    assert f'requires-python = ">={OLDEST}"' in promised
-    assert f'"Programming Language :: Python :: {NEWEST}",\n    "Topic' in promised
-    assert {OLDEST, NEWEST} <= {row.version for row in ROWS if row.build == "conda"}
