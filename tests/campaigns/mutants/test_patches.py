@@ -27,7 +27,7 @@ def undefined_names(code: str, file: str) -> set[str]:
         scope = scopes.pop()
         scopes += scope.get_children()
         read |= {each.get_name() for each in scope.get_symbols() if each.is_global() and each.is_referenced()}
-    return read - defined - {*dir(builtins), "__file__"}
+    return read - defined - {*dir(builtins), "__file__", "__conditional_annotations__"}  # the compiler adds the last
 
 
 def test_undefined_names_finds_an_undefined_global() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -242,7 +243,9 @@ class TestSending:
     def test_a_repeated_request_is_answered_once(self) -> None:
         class Long(Journal):
             def snapshot(self) -> Iterator[bytes]:
-                return iter([bytes(STEP_BYTES)] * 3)
+                for _ in range(3):
+                    time.sleep(2 * snapshot_transfer.STEP_S)  # so the server pauses, and sees the repeats meanwhile
+                    yield bytes(STEP_BYTES)
 
         async def scenario(pair: Pair) -> None:
             peer, request = await applied(pair, b"x")

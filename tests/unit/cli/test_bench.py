@@ -152,8 +152,9 @@ def test_an_open_loop_records_when_an_operation_was_due() -> None:
 
 def test_a_replay_uses_its_own_key_prefix(tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
-        for number, op in enumerate(("put", "append", "get", "scan", "delete")):
-            row = {"op_id": f"{number}", "client": "c", "op": op, "status": "ok", "key": None if op == "scan" else "a"}
+        for number, name in enumerate(("put", "append", "get", "scan", "delete")):
+            key = None if name == "scan" else "a"
+            row = {"op_id": f"{number}", "client": "c", "op": name, "status": "ok", "key": key}
             writer.record("ops", row | {"t_invoke": 10**9 + number * 10**7, "value_size": 7})
     calls = recorded(tmp_path / "run", "again/")
     assert [(call.operation, call.due_s) for call in calls] == [
@@ -186,8 +187,8 @@ def test_operations_that_cannot_be_replayed_are_counted_or_rejected(
 def test_a_replay_first_writes_the_keys_that_the_run_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [("get", "old", None), ("get", "old", 200_000), ("get", "new", None), ("put", "new", 5), ("get", "new", 5)]
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
-        for number, (op, key, size) in enumerate(rows):
-            row = {"op_id": f"{number}", "client": "c", "op": op, "key": key, "status": "ok", "value_size": size}
+        for number, (name, key, size) in enumerate(rows):
+            row = {"op_id": f"{number}", "client": "c", "op": name, "key": key, "status": "ok", "value_size": size}
             writer.record("ops", row | {"t_invoke": number})
     store, sizes = Store(), list[int]()
     monkeypatch.setattr(store, "submit_get", lambda key: store._done(sizes.append(len(store.get(key, "")))))

@@ -87,6 +87,8 @@ class TestExceptions:
         found = store.get("e")
         assert (type(found), str(found), repr(found)) == (type(error), str(error), repr(error))
         assert vars(found).keys() == vars(error).keys()
+        if isinstance(found, urllib.error.HTTPError):  # it is also an open response
+            found.close()
 
 
 WRITES: dict[str, Callable[[kv.Client, Any], object]] = {

@@ -194,8 +194,8 @@ class TestRecordingNeverDisturbsTheProgram:
         with RunWriter(tmp_path / "run", FACTS, flush_interval_s=0.001) as writer:
 
             def work(member: int) -> None:
-                for time in range(100):
-                    writer.record("events", {"time": time, "member": member, "kind": "term"})
+                for moment in range(100):
+                    writer.record("events", {"time": moment, "member": member, "kind": "term"})
 
             threads = [threading.Thread(target=work, args=(member,)) for member in range(4)]
             for thread in threads:

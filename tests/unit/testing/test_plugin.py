@@ -66,7 +66,7 @@ def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
 
 def test_loading_the_plugin_imports_nothing_heavy_and_adds_no_autouse_fixture(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(UNTOUCHED)
-    assert "1 passed" in run_pytest(tmp_path)
+    assert "1 passed" in run_pytest(tmp_path, "-p", "no:debugging")  # that plugin loads pdb, which imports asyncio
 
 
 @pytest.mark.long

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import threading
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -176,10 +175,6 @@ def test_the_watchdog_forgets_idle_objects_that_are_discarded_or_freed(rounds: R
     assert not watchdog._check_due()
 
 
-@pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11),
-    reason="the byte limit was measured on Python 3.11, which CI runs; other versions have other object sizes",
-)
 def test_an_entity_that_was_called_once_keeps_little_memory() -> None:
     """The bytes include the entity's keys in the store. The median ignores the few calls that let a shared table grow,
     or during which garbage is collected."""

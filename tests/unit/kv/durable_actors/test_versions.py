@@ -7,7 +7,6 @@ make a call under a Ray task id. A fault in `rig.writes` strikes the next commit
 from __future__ import annotations
 
 import json
-import sys
 import threading
 from collections.abc import Callable
 from datetime import date
@@ -211,38 +210,51 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
     assert second(lambda old, _: old | {"names": {}, "large": kv.MISSING}).share == Fraction(1, 2)
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored class holds bytecode of Python 3.11")
-def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pickles in the file use every name of kv/pickling/renamed.py. Never write the file again."""
+def put_the_state_of_release_1_0_0(store: kv.Client) -> None:
+    """Python 3.11 wrote the file, whose pickles use every name of kv/pickling/renamed.py. Never write it again."""
+    stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
+    unreserved(store).put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
 
-    @kv.durable(across_jobs=True)
+
+CANNOT_SAVE_OLD_BYTECODE = pytest.mark.xfail(
+    raises=kv.errors.TypeMismatch, reason="a class that holds another Python's bytecode loads, but cannot be saved"
+)
+
+
+@pytest.mark.parametrize("transient", [["durable_class"], pytest.param([], marks=CANNOT_SAVE_OLD_BYTECODE)], ids=str)
+def test_a_state_of_release_1_0_0_loads_with_its_once_calls(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch, transient: list[str]
+) -> None:
+    @kv.durable(across_jobs=True, transient=transient)
     class Released:
+        def __init__(self) -> None:
+            self.durable_class = None
+
         @kv.once(by="order")
         def fill(self, order: str, details: Any) -> str:
             raise AssertionError("release 1.0.0 has already run this call")
 
         def describe(self: Any) -> tuple[Any, ...]:
-            return (
-                self.table["a"] == [self],
-                self.event.is_set(),
-                self.reference,
-                self.handle,
-                self.durable_class.__name__,
-            )
+            class_name = self.durable_class and self.durable_class.__name__
+            return self.table["a"] == [self], self.event.is_set(), self.reference, self.handle, class_name
 
-    stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
-    unreserved(store).put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+    put_the_state_of_release_1_0_0(store)
     monkeypatch.setattr(ray_objects, "reference_to", lambda outcome: f"reference to {outcome[1]}")
     monkeypatch.setattr(ray_process, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
-    assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")
-    members = vars(vars(Released())["durable_class"]).values()
-    methods = [method for each in members if (method := getattr(each, WRAPPED, None))]
-    assert {(each.once_by, each.is_resumable, each.is_generator) for each in methods} == {(None, False, False)}
+    assert Released().describe() == (True, True, "reference to 5", "handle of other", None if transient else "Helper")
     details = [UUID(int=1), date(2026, 1, 1), Decimal(1), {"a": {1.5, b"b"}}, list(range(1001)), len, ObjectRef.nil()]
     assert Released().fill("first", details) == "filled"
     with pytest.raises(kv.InvalidArgument, match="other arguments"):
         Released().fill("first", details[1:])
+
+
+def test_a_durable_class_that_release_1_0_0_stored_loads_with_todays_fields(store: kv.Client) -> None:
+    put_the_state_of_release_1_0_0(store)
+    helper = kv.decode(kv.read_durable(store, "it")["durable_class"])
+    assert helper.__name__ == "Helper"
+    methods = [method for each in vars(helper).values() if (method := getattr(each, WRAPPED, None))]
+    assert {(each.once_by, each.is_resumable, each.is_generator) for each in methods} == {(None, False, False)}
 
 
 def put_a_state_of_format_1(store: kv.Client) -> None:

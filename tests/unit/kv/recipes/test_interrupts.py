@@ -6,6 +6,7 @@ A trace function raises `KeyboardInterrupt` at line 1, 2, 3 and so on. `store` i
 
 from __future__ import annotations
 
+import ast
 import gc
 import itertools
 import linecache
@@ -13,6 +14,8 @@ import re
 import sys
 import traceback
 from collections.abc import Callable
+from functools import cache
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -30,6 +33,13 @@ from tests.support.kv.waiters import contender_count, enter, until
 FILES = {module.__file__ for module in (lease, locks, claim, queue_calls, renewal, subscriptions, calls, wait_queue)}
 
 
+@cache
+def lines_of_with_headers(file: str) -> set[int]:
+    """Python reports these lines again when it leaves their blocks."""
+    blocks = [node for node in ast.walk(ast.parse(Path(file).read_text())) if isinstance(node, ast.With)]
+    return {number for block in blocks for number in range(block.lineno, block.body[0].lineno)}
+
+
 def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[Any, bool]:
     """Raises Ctrl-C at the nth line that runs under the function `logic`. Returns the result or the error, which keeps
     its frames alive as a notebook does, and whether that line was reached."""
@@ -43,7 +53,8 @@ def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[An
             is_inside = event == "call"
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
         # Python handles no signal at `try`, at the `return` of a name, or between a `with` block's body and its end.
-        if is_inside and event == "line" and not re.fullmatch(r"try:|with .*|return \w+", line):
+        is_header = frame.f_lineno in lines_of_with_headers(frame.f_code.co_filename)
+        if is_inside and event == "line" and not is_header and not re.fullmatch(r"try:|return \w+", line):
             count += 1
             if count == line_number:
                 raise KeyboardInterrupt
