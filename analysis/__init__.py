@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 
 from raft_actors._exports import lazy_exports
 from raft_actors._version import __version__ as __version__
+from raft_actors.analysis import extra as _extra
 from raft_actors.errors import ConfigError as ConfigError
 from raft_actors.errors import RunError as RunError
 
@@ -96,8 +97,6 @@ else:
         try:
             return _find(name)
         except ModuleNotFoundError as missing:
-            if missing.name in {"pandas", "pyarrow", "matplotlib"}:
-                raise ImportError(
-                    f"The analysis needs {missing.name}: pip install pandas pyarrow matplotlib.", name=missing.name
-                ) from missing
+            if missing.name in _extra.PACKAGES:
+                _extra.require_packages(missing.name)
             raise

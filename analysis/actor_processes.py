@@ -66,7 +66,7 @@ def actor_processes(events: pd.DataFrame, calls: pd.DataFrame, commits: pd.DataF
     # A process was also alive at the end of its last call or commit. In a run that is still being recorded, a live
     # process may have no "actor_last_seen" event yet.
     for rows, duration in ((calls, "total_ms"), (commits, "commit_ms")):
-        ends = (rows["t_start"] + 1e6 * rows[duration].fillna(0)).groupby(rows["process"], observed=True).max()
+        ends = (rows["t_start"] + 1e6 * rows[duration].fillna(0)).groupby(rows["process"]).max()
         for process in by_process.values():
             process.t_last_seen = max(process.t_last_seen, int(ends.get(process.process, process.t_start)))
     for process in by_process.values():

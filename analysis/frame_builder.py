@@ -175,7 +175,7 @@ def _cut_short(ops: pd.DataFrame) -> pd.Series[bool] | None:
     """
     if "error" not in ops or not (is_abandoned := ops["error"].isin(ABANDONED)).any():
         return None
-    last_invoked_ns = ops.groupby("client", observed=True)["t_invoke"].transform("max")
+    last_invoked_ns = ops.groupby("client")["t_invoke"].transform("max")
     is_brief = ops["t_return"] - ops["t_invoke"] < CUT_SHORT_NS
     return (is_abandoned & is_brief & (last_invoked_ns <= ops["t_return"])).fillna(False).astype(bool)
 

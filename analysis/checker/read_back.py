@@ -90,7 +90,7 @@ def _paired(rows: pd.DataFrame, others: pd.DataFrame, direction: Literal["backwa
     )
 
 
-def _versions_in_parts(ops: pd.DataFrame) -> Iterator[tuple[str, bool, int, int, int, int]]:
+def _versions_in_parts(ops: pd.DataFrame) -> Iterator[tuple[object, ...]]:
     """Yields a row of `_TYPES` for each key of these operations on several keys. Version 0 is a missing key."""
     columns = (ops[name].tolist() for name in ("op", "parts", "conditions", *_TIMES))
     for op, parts, conditions, *rest in zip(*columns, ops.index, strict=True):

@@ -47,7 +47,7 @@ def plot_calls(run: Run) -> Axes:
     the time."""
     axes, by = axes_for(None, run, height=3.2), ["key", "class_name", "method"]
     calls = by_collection(run.calls.dropna(subset="total_ms"))
-    busiest = calls.groupby(by, observed=True)["total_ms"].sum().sort_values(ascending=False).reset_index()
+    busiest = calls.groupby(by)["total_ms"].sum().sort_values(ascending=False).reset_index()
     calls = calls.merge(busiest[by].assign(rank=busiest.index.to_series().clip(upper=NAMED_MAX)), on=by)
     title = "The time of each call inside its actor"
     if len(calls) > POINTS_MAX:

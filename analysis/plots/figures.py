@@ -301,10 +301,10 @@ def plot_latency(run: Run, *, frame: str = "ops", ax: Axes | None = None) -> Axe
     markers = dict(zip(styles, cycle(MARKERS), strict=False))
     # The slowest are few and matter most, so they are large; the other points shrink as their number grows.
     ok = ok.assign(size=np.where(ok["y"] >= ok["y"].quantile(0.998), 22, np.clip(60_000 / (len(ok) + 1), 3, 14)))
-    for (_, name), group in ok.groupby([np.arange(len(ok)) % LAYERS, "op"], observed=True):
+    for (_, name), group in ok.groupby([np.arange(len(ok)) % LAYERS, "op"]):
         style = {"color": styles[name]["color"], "marker": markers[name], "alpha": 0.7, "linewidths": 0}
         axes.scatter(group["x"], group["y"], s=group["size"], rasterized=True, zorder=2, **style)
-    for (status, name), group in points[points["status"] != "ok"].groupby(["status", "op"], observed=True):
+    for (status, name), group in points[points["status"] != "ok"].groupby(["status", "op"]):
         style = {"color": FAILURES[str(status)], "marker": markers[name], "edgecolors": "#000000", "linewidths": 0.5}
         axes.scatter(group["x"], group["y"], s=30, rasterized=True, zorder=3, **style)
     entry = partial(Line2D, [], [], linestyle="", markersize=6)
@@ -473,7 +473,7 @@ def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> l
     # The recorder samples all members at once, in rounds. A longer interval between two samples begins a new round.
     round_numbers = (samples["t_sample"].diff() > TOGETHER_NS).cumsum()
     has_bars, along_bottom, end = False, axes.get_xaxis_transform(), end_ns(run)
-    for style, (member, rows) in zip(_styles(), samples.groupby("member", observed=True), strict=False):
+    for style, (member, rows) in zip(_styles(), samples.groupby("member"), strict=False):
         times, values = rows["t_sample"].to_numpy(), rows[column].to_numpy(dtype="float64", na_value=np.nan, copy=True)
         is_broken = (np.diff(times) > SILENT_NS) | (np.diff(round_numbers[rows.index]) > 1)
         absences = [span for span in spans_of(run, cast(int, member), end) if span.state in ABSENT]
@@ -536,7 +536,7 @@ def _tail(axes: Axes, ops: pd.DataFrame, by: list[str], styles: Mapping[Any, dic
     seeds = ops[SEED].nunique() if SEED in ops and SEED not in by else 0
     # Runs that differ in more than their seeds are different experiments, and share no band.
     others = [name for name in key_columns(ops) if name not in (SEED, *by)] if seeds else []
-    groups = ops.groupby([*by, *others], observed=True, dropna=False)
+    groups = ops.groupby([*by, *others], dropna=False)
     for own_style, name, (_, group) in zip(_styles(), group_names(groups), ops.groupby(groups.ngroup()), strict=False):
         label = literal(fill(printable(name) + _failed_note(group), LEGEND_CHARACTERS, max_lines=3, placeholder="…"))
         style = styles.get(name, own_style) | {"label": label}
@@ -580,7 +580,7 @@ def _draw_tails_of_seeds(axes: Axes, ops: pd.DataFrame, style: dict[str, Any]) -
     if known_ms.empty:
         return
     at_ms = np.geomspace(known_ms.min(), known_ms.max(), BAND_POINTS)
-    by_seed = [np.sort(each) for _, each in ranked.groupby(ops[SEED], observed=True)]
+    by_seed = [np.sort(each) for _, each in ranked.groupby(ops[SEED])]
     longer = np.array([1 - np.searchsorted(each, at_ms) / len(each) for each in by_seed])
     median = np.median(longer, axis=0)
     axes.plot(at_ms, np.where(median > 0, median, np.nan), **style)

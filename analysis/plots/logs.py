@@ -104,7 +104,7 @@ def plot_logs(run: Run, at_s: float | None = None, *, first_index: int | None = 
         raise ConfigError(f"first_index={first_index!r:.80} is no log index: pass an integer from 1 on")
     end = end_ns(require_parts(run))
     at_ns = end if at_s is None else round(min(at_s * 1e9 + INSTANT_NS, end))
-    by_member: Any = run.logs.groupby("member", observed=True)
+    by_member: Any = run.logs.groupby("member")
     logs = {member: replay(rows[rows["t_change"] <= at_ns]) for member, rows in by_member}
     longest = max((log.last_index for log in logs.values() if log), default=0)
     first = first_index or max(1, longest - INDEXES_MAX + 1)

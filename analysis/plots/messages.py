@@ -236,7 +236,7 @@ def _draw_rpcs(axes: Axes, run: Run, rpcs: pd.DataFrame, lanes: Mapping[int, int
     for rpc in rpcs.to_dict("records"):
         kind, sent_s = _kind(rpc, elected_ns), rpc["t_sent"] / 1e9
         kinds.add(kind)
-        style = KINDS.get(kind, OTHER_KIND) | {
+        style: dict[str, Any] = KINDS.get(kind, OTHER_KIND) | {
             "label": literal(kind),
             "zorder": 3 if rpc["method"] == "request_vote" else 2,
         }

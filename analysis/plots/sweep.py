@@ -156,7 +156,7 @@ def _summarised_runs(source: Run | pd.DataFrame) -> Iterator[_SummarisedRun]:
         yield _SummarisedRun({}, fault_sets(run), table, run.ops.filter(POOLED))
         return
     ops = frame_of(source, "ops", "fault")
-    for position, (label, rows) in enumerate(ops.groupby("run", observed=True) if "run" in ops else [(None, ops)]):
+    for position, (label, rows) in enumerate(ops.groupby("run") if "run" in ops else [(None, ops)]):
         keys = {name: rows[name].iloc[0] for name in key_columns(ops)}
         table = summary(rows, "fault", include_failed="as_slowest").assign(run=position, warning=None, evidence=None)
         yield _SummarisedRun(keys, attached_sets(rows, label), table, rows.filter(POOLED))

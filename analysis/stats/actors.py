@@ -48,7 +48,7 @@ def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "cla
         ConfigError: The data is neither a run nor a frame of calls. Or it lacks a column of `by`.
     """
     frame = by_collection(frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms"))
-    groups = frame.groupby(columns_of(frame, by, "calls"), observed=True, dropna=False)
+    groups = frame.groupby(columns_of(frame, by, "calls"), dropna=False)
     total, count = groups["total_ms"], groups.size()
     table = pd.DataFrame(
         {
@@ -108,7 +108,7 @@ def unconfirmed_calls(run: Run) -> pd.Series[int]:
     calls = run.calls
     # A process numbers its sets of changes (*checkpoints*). A call is unconfirmed if its checkpoint is higher than the
     # last one that the process is known to have committed.
-    last_committed = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
+    last_committed = run.commits.groupby("process")["last_checkpoint"].max().dropna().to_dict()
     write_behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
     return write_behind.loc[
         write_behind["checkpoint"] > write_behind["process"].map(last_committed).fillna(0), "process"
@@ -162,9 +162,9 @@ def actor_crashes(run: Run) -> pd.DataFrame:
         ConfigError: `run` is not a run.
     """
     calls = require_run(run).calls
-    outcome_counts = calls.groupby(["process", "outcome"], observed=True).size().to_dict()
+    outcome_counts = calls.groupby(["process", "outcome"]).size().to_dict()
     unconfirmed = unconfirmed_calls(run)
-    unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
+    unfinished = calls[calls["outcome"] == "unfinished"].groupby("process")["method"]
     unfinished_methods = {process: ", ".join(names.unique()) for process, names in unfinished}
     rows = []
     for crashed in processes_of(run):

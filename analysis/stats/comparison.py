@@ -135,7 +135,7 @@ def _are_sweeps(*sources: Run | pd.DataFrame) -> bool:
         if "fault" not in ops:
             return False
         busy = ops.filter(["run", "fault"]).assign(second=ops["t_invoke"] // 10**9).drop_duplicates()
-        seconds = busy.groupby("fault", observed=True).size().drop(NO_FAULT, errors="ignore")
+        seconds = busy.groupby("fault").size().drop(NO_FAULT, errors="ignore")
         if len(seconds) < 2 or seconds.min() < SECONDS_MIN:
             return False
         steps.append({*seconds.index})
@@ -219,7 +219,7 @@ def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float])
                 f"by='op', or {way}"
             )
     ops = selected(ops, ops[by].notna().all(axis="columns") & ranked_latencies(ops).notna())
-    groups, outages = ops.groupby(by, observed=True), _outages(run)
+    groups, outages = ops.groupby(by), _outages(run)
     keys, numbers = groups.size().index.to_frame().itertuples(index=False, name=None), groups.ngroup().to_numpy()
     ranked = ranked_latencies(ops).clip(lower=LATENCY_MS_MIN).to_numpy("float64")
     samples = GroupedLatencies(ops, ranked, numbers, len(np.bincount(numbers)))

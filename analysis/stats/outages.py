@@ -269,7 +269,8 @@ def leader_gaps(
     explained_roles = _EventsByMember(roles)
     changes = _leader_changes(ops, events)
     longest = [gaps.longest(change.t_begin, change.t_answered) for change in changes]
-    rows, before = [], None
+    rows: list[dict[str, Any]] = []
+    before = None
     for change, gap, costs in zip(changes, longest, _costs_of_changes(ops, changes, longest), strict=True):
         who = {
             "term": change.term,

@@ -351,8 +351,8 @@ def _pass_lateness_on(ops: pd.DataFrame, weights: Any) -> None:
     slower than usual. So a usual call takes a share too: the time by which it has overrun the schedule."""
     late_ms, others = weights[0], weights[1:]
     took_ms, causes = pd.Series(others.sum(axis=0), ops.index), others.argmax(axis=0)
-    of_client = took_ms.groupby(ops["client"], observed=True)
-    of_kind = took_ms.groupby([ops["client"], ops["op"]], observed=True)
+    of_client = took_ms.groupby(ops["client"])
+    of_kind = took_ms.groupby([ops["client"], ops["op"]])
     is_common = of_kind.transform("size") >= USUAL_COUNT_MIN
     usual_ms = of_kind.transform("median").where(is_common, of_client.transform("median"))
     slow_ms = np.where(took_ms > SLOW_FACTOR * usual_ms, took_ms, 0)
@@ -402,7 +402,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
         axis=1
     ).to_numpy()
     ops, parts = (each[is_shown].reset_index(drop=True) for each in (ops, parts))
-    groups = ops.groupby(by, observed=True, dropna=False)
+    groups = ops.groupby(by, dropna=False)
     names, numbers = group_names(groups), groups.ngroup()
     latencies_ms, has_failed = parts["latency_ms"], is_failure(ops)
     is_baseline = _is_baseline(ops).groupby(numbers).all()
@@ -410,7 +410,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
     for band in BANDS:
         chosen = numbers[_is_in_band(band, latencies_ms, has_failed, numbers)]
         rows = parts.loc[chosen.index].assign(number=chosen)
-        time_by_cause = rows.groupby(["number", "cause"], observed=True)["latency_ms"].sum().sort_values()
+        time_by_cause = rows.groupby(["number", "cause"])["latency_ms"].sum().sort_values()
         causes = time_by_cause.reset_index().groupby("number")["cause"].last()
         means = rows.drop(columns="cause").groupby("number").mean()
         largest = largest_parts(means)

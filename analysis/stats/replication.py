@@ -49,23 +49,23 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
     roles = roles.assign(role=detail(roles, "role"), term=detail(roles, "term").astype("Int64"))
     roles = roles.sort_values("t_event", kind="stable", ignore_index=True)
     per_term = [*_run_column(events), "term"]
-    of_member = roles.groupby([*_run_column(events), "member"], observed=True)
+    of_member = roles.groupby([*_run_column(events), "member"])
     # A successful pre-vote is followed at once by the member's candidacy. A hand-over makes a candidate without one.
     has_pre_vote = of_member["role"].shift() == "pre_candidate"
     roles["began"] = of_member["t_event"].shift(fill_value=0).where(has_pre_vote, roles["t_event"])
     roles["has_failed"] = of_member["role"].shift(-1) != "candidate"
     candidacies, pre_votes = roles[roles["role"] == "candidate"], roles[roles["role"] == "pre_candidate"]
     wins = roles[roles["role"] == "leader"].drop_duplicates(per_term)
-    won = candidacies.merge(wins[[*per_term, "member"]]).groupby(per_term, observed=True)
-    wins, stood = wins.set_index(per_term), candidacies.groupby(per_term, observed=True)
+    won = candidacies.merge(wins[[*per_term, "member"]]).groupby(per_term)
+    wins, stood = wins.set_index(per_term), candidacies.groupby(per_term)
     table = pd.DataFrame({"t_start": stood["began"].min(), "candidates": stood["member"].nunique()})
     table["t_start"] = won["began"].min().astype("Int64").reindex(table.index).fillna(table["t_start"])
     table["leader"] = wins["member"].reindex(table.index)
     campaign_ms = ((wins["t_event"].reindex(table.index) - table["t_start"]) / 1e6).astype("float64")
     table["campaign_ms"] = campaign_ms.where(campaign_ms >= 2 * clock_bound_ns / 1e6)
-    asked = pre_votes.assign(term=pre_votes["term"] + 1).groupby(per_term, observed=True)  # it asks for the next term
+    asked = pre_votes.assign(term=pre_votes["term"] + 1).groupby(per_term)  # it asks for the next term
     table["pre_candidates"] = asked["member"].nunique().reindex(table.index, fill_value=0)
-    failed = pre_votes.groupby(per_term, observed=True)["has_failed"].sum()
+    failed = pre_votes.groupby(per_term)["has_failed"].sum()
     table["failed_pre_votes"] = failed.reindex(table.index, fill_value=0)
     return table.reset_index().astype(dict.fromkeys(("term", "t_start", "failed_pre_votes"), "int64"))
 
@@ -87,9 +87,7 @@ def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
     )
     indexes = with_index["commit_index"].astype("int64").to_numpy()
     highest = indexes.copy()
-    rows_of_each_run = (
-        with_index.groupby(run_column, observed=True).indices.values() if run_column else [np.arange(len(with_index))]
-    )
+    rows_of_each_run = with_index.groupby(run_column).indices.values() if run_column else [np.arange(len(with_index))]
     for rows in rows_of_each_run:
         highest[rows] = _highest_index_known(with_index["t_sample"].to_numpy()[rows], indexes[rows])
     behind = pd.Series(highest - indexes, index=with_index.index, dtype="Int64")
@@ -126,7 +124,7 @@ def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "
     rpcs = with_parameters(frame_of(rpcs, "rpcs", "outcome", "bytes", "latency_ms"), by)
     by = columns_of(rpcs, by, "rpcs")
     outcomes = {outcome: rpcs["outcome"] == outcome for outcome in ("ok", "late", "dropped", "unavailable")}
-    groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, observed=True, dropna=False, sort=True)
+    groups = rpcs[[*by, "bytes"]].assign(**outcomes).groupby(by, dropna=False, sort=True)
     table = groups[[*outcomes, "bytes"]].sum()
     table.insert(0, "count", groups.size())
     quantiles = quantiles_by(rpcs["latency_ms"].where(outcomes["ok"] | outcomes["late"]), groups.ngroup(), len(table))

@@ -26,7 +26,7 @@ def over_seeds(rows: pd.DataFrame, by: Sequence[str], measures: Sequence[str]) -
     seeds.
     """
     ranked = rows[list(measures)].astype("float64").fillna(math.inf)
-    groups = ranked.groupby([rows[name] for name in by], observed=True, dropna=False, sort=False)
+    groups = ranked.groupby([rows[name] for name in by], dropna=False, sort=False)
     parts = [groups.median(), *(groups.agg(end).add_suffix(suffix) for suffix, end in ENDS.items())]
     table = pd.concat(parts, axis="columns").replace(math.inf, math.nan)
     return table[[name + suffix for name in measures for suffix in ("", *ENDS)]].reset_index()

@@ -43,7 +43,7 @@ def rate(ops: Run | pd.DataFrame, window: str = "1s", *, by: str | Sequence[str]
     """
     ops, by = grouped_ops(ops, by, *TIMES)
     ended, edges, index = _regular_windows(ops, window)
-    groups = ops.groupby(by, observed=True, dropna=False)
+    groups = ops.groupby(by, dropna=False)
     names = ops[by[0]] if len(by) == 1 else groups.ngroup().map(dict(enumerate(group_names(groups))))
     return rate_between(edges, ended, names).set_axis(index)
 
@@ -77,7 +77,7 @@ def _regular_windows(ops: pd.DataFrame, window: str) -> tuple[Any, Any, pd.Datet
     if ops.empty:
         return ended, np.zeros(1, dtype="int64"), pd.DatetimeIndex(ops["time"])
     # The first and the last label. With `+ 1`, an invocation exactly on an edge begins no window of length 0.
-    first, last = (pd.Timestamp(at_ns, tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
+    first, last = (pd.Timestamp(int(at_ns), tz="UTC").ceil(step) for at_ns in (begun.min() + 1, ended.max()))
     index = pd.date_range(first, max(first, last), freq=step, name="time", unit="ns")
     return ended, np.array([begun.min(), *index[:-1].astype("int64"), ended.max()]), index
 
@@ -127,7 +127,7 @@ def rate_between(edges: Any, ended: Any, names: pd.Series[Any]) -> pd.DataFrame:
 
     `ended` has each operation's end, and `names` the label under which it is counted, such as its status.
     """
-    counts = names.groupby([_window_of(edges, ended), names], observed=True).size().unstack(fill_value=0)
+    counts = names.groupby([_window_of(edges, ended), names]).size().unstack(fill_value=0)
     counts.columns = pd.Index(counts.columns.tolist(), name=names.name)
     seconds = pd.Series(np.diff(edges) / 1e9)
     return counts.reindex(seconds.index, fill_value=0).div(seconds.where(seconds > 0), axis="index")
@@ -162,6 +162,6 @@ def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFram
     ops, by = grouped_ops(ops, by, "status", "latency_ms")
     ranked = ops[by].assign(latency_ms=ranked_latencies(ops)).dropna(subset="latency_ms")
     ordered = ranked.sort_values([*by, "latency_ms"], ignore_index=True)
-    groups = ordered.groupby(by, observed=True, dropna=False)["latency_ms"]
+    groups = ordered.groupby(by, dropna=False)["latency_ms"]
     ordered["share"] = groups.rank(method="max", pct=True)
     return ordered[ordered["latency_ms"] < np.inf].reset_index(drop=True)

@@ -152,9 +152,7 @@ def _hand_overs(spans: pd.DataFrame, ops: pd.DataFrame, span_of_op: Any) -> tupl
     turns["answered"] = floats(ops["t_return"])[rows]
     turns["at"] = turns["answered"].where(turns["is_grant"], floats(ops["t_invoke"])[rows])
     turns = turns.sort_values("at")
-    turns["since"] = (
-        turns["answered"].mask(turns["is_grant"]).groupby([turns["op"], turns["key"]], observed=True).shift()
-    )
+    turns["since"] = turns["answered"].mask(turns["is_grant"]).groupby([turns["op"], turns["key"]]).shift()
     turns = turns[turns["is_grant"] & (turns["span"] >= 0)]
     since, until = np.full((2, len(spans)), math.nan)
     since[turns["span"]], until[turns["span"]] = turns["since"], turns["answered"]

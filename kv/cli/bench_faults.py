@@ -365,7 +365,7 @@ class Chaos:
 
     def results(self, run: analysis.Run) -> Results:
         effects = run.faults.assign(took_effect=analysis.detail(run.faults, "took_effect").eq(True))
-        table = effects.groupby("kind", observed=True)["took_effect"].agg(count="size", took_effect="sum")
+        table = effects.groupby("kind")["took_effect"].agg(count="size", took_effect="sum")
         return Results(table.reset_index(), [])
 
 

@@ -9,14 +9,13 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 
 from raft_actors import analysis
-from raft_actors.analysis import wording
+from raft_actors.analysis import extra, wording
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
 from raft_actors.kv.cli import demo_steps
@@ -25,7 +24,6 @@ from raft_actors.kv.cli.demo_run import VERDICTS
 from raft_actors.kv.cli.options import Common, say
 
 REPORT: Final = "report.html"
-PACKAGES: Final = ("pandas", "pyarrow", "matplotlib")
 WORST_FIRST: Final = (Judgement.ILLEGAL, Judgement.UNKNOWN, Judgement.OK)
 PLOTTED: Final = ("op", "fault", "status", "t_invoke", "t_return", "latency_ms", "server", "term", "error")
 """The columns of `ops` that the figure of a sweep needs."""
@@ -34,13 +32,14 @@ step: Final = partial(demo_steps.step, command="benchmark")
 
 
 def require_analysis() -> None:
-    """Raises `ClickException` if a package is missing. That must show before the experiment, and not after it.
+    """Raises `ClickException` if a package is missing or too old. That must show before the experiment.
 
     Imports nothing, so that the table does not wait for matplotlib, which only the report needs.
     """
-    for name in PACKAGES:
-        if find_spec(name) is None:
-            raise click.ClickException(f"The analysis needs {name}: pip install {' '.join(PACKAGES)}.")
+    try:
+        extra.require_packages(*extra.PACKAGES)
+    except ImportError as missing:
+        raise click.ClickException(str(missing)) from missing
 
 
 def show_results(common: Common, experiment: Experiment, recorded: Recorded) -> int:

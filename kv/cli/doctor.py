@@ -466,9 +466,8 @@ def security_rows(environment: Mapping[str, str], home: Path) -> list[dict[str, 
     """Returns the security settings of this process's connection to Ray. Names a token's source, never the token."""
     source = token_source(environment, home)
     tls = environment.get("RAY_USE_TLS", "0") not in ("", "0")
-    unset = "not set: " + ("a token is sent, by Ray's default" if sends_token(environment) else "no token is sent")
     return [
-        {"what": "RAY_AUTH_MODE", "is": environment.get("RAY_AUTH_MODE") or unset},
+        {"what": "RAY_AUTH_MODE", "is": environment.get("RAY_AUTH_MODE", "not set: a token is sent, by Ray's default")},
         {"what": "Ray token", "is": "none" if source is None else f"in {source}"},
         {"what": "RAY_USE_TLS", "is": "on" if tls else "off: calls between nodes can be read on the network"},
     ]

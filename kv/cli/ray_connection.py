@@ -66,8 +66,7 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
         if requested == "auto":
             label = f"{head_address!r} (on this machine)"
         _require_grpc(head_address, label, probe_s)
-        _require_access(head_address, label, probe_s, init_sends_token=requested == "auto")
-    cli_internals.hide_token_hints()
+        _require_access(head_address, label, probe_s)
     try:
         ray.init(address=requested, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
@@ -87,7 +86,8 @@ def create_token_quietly() -> None:
 
     Raises `NoRay` if the token cannot be saved.
     """
-    if cli_internals.TOKEN_SETUP.find() is None:  # looked up here, so that a warning about it is not silenced below
+    # The ability is looked up here, so that a warning about it is not silenced below.
+    if not sends_token(os.environ) or cli_internals.TOKEN_SETUP.find() is None:
         return
     try:
         with _ray_is_silent():
@@ -114,10 +114,11 @@ def token_source(environment: Mapping[str, str], home: Path) -> str | Path | Non
 
 
 def sends_token(environment: Mapping[str, str]) -> bool:
-    """Whether Ray sends a token from here. Without $RAY_AUTH_MODE, Ray's version decides: yes since 2.61."""
-    if mode := environment.get("RAY_AUTH_MODE"):
-        return mode.lower() == "token"
-    return cli_internals.is_token_mode()
+    """Whether Ray sends a token from here. Raises `NoRay` for a mode that Ray rejects."""
+    mode = environment.get("RAY_AUTH_MODE", "token")
+    if mode.lower() not in ("token", "disabled"):
+        raise NoRay(f"$RAY_AUTH_MODE is {mode!r}, but Ray takes only 'token' or 'disabled'. Run `unset RAY_AUTH_MODE`.")
+    return mode.lower() == "token"
 
 
 # -- probes before ray.init ------------------------------------------------------------------------------------------
@@ -178,11 +179,8 @@ def _speaks_plain_http2(connection: socket.socket) -> bool:
     return len(frame) == FRAME_HEADER_BYTES and frame[3] == SETTINGS
 
 
-def _require_access(address: str, label: str, probe_s: float, *, init_sends_token: bool) -> None:
-    """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one.
-
-    `init_sends_token` is True if `ray.init` will send a token that it finds, even without $RAY_AUTH_MODE.
-    """
+def _require_access(address: str, label: str, probe_s: float) -> None:
+    """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one."""
     source = token_source(os.environ, home_folder())
     sends = sends_token(os.environ)
     if sends and source is None:  # Ray would terminate this process
@@ -196,10 +194,8 @@ def _require_access(address: str, label: str, probe_s: float, *, init_sends_toke
         with _ray_is_silent():
             nodes = cli_internals.node_addresses(address, probe_s)
     except AuthenticationError as rejection:
-        if init_sends_token and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
-            return  # the probe sent no token, but `ray.init` will send the one in `source`
         if sends:
-            what = (  # a cluster without authentication rejects every token since 2.61
+            what = (  # a cluster without authentication rejects every token
                 f"rejected the token in {source}. Copy ~/.ray/auth_token from its head node, or run `export "
                 "RAY_AUTH_MODE=disabled` if the cluster uses no token."
             )

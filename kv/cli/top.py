@@ -163,14 +163,14 @@ def top(common: Common, interval: float, count: int | None) -> None:
     with common.connected(), suppress(KeyboardInterrupt):
         before = Sample.at(common.name)
         with live or nullcontext():
-            for number in itertools.count() if count is None else range(count):
+            for turn in itertools.count() if count is None else range(count):
                 time.sleep(interval)
                 now = Sample.at(common.name)
                 head, rows = headline(before, now), members(before, now)
                 if live is not None:
                     live.update(_screen(common.name, head, rows), refresh=True)
                 elif common.format == "table":
-                    if number % HEAD_EVERY == 0:
+                    if turn % HEAD_EVERY == 0:
                         click.echo("  ".join(head), file=stdout)
                     click.echo("  ".join(cell(value).rjust(len(name)) for name, value in head.items()), file=stdout)
                 else:

@@ -63,8 +63,8 @@ def new_items(requests: Requests, values: Iterable[Any]) -> list[NewItem]:
 
 def delay_ms(delay_s: float) -> int:
     """Converts an item's delay to milliseconds. Raises `InvalidArgument`."""
-    delay_s = DELAY("delay_s", delay_s)
-    return math.ceil(round(delay_s * 1000, 6))  # the rounding keeps a float's error from adding a millisecond
+    seconds: float = DELAY("delay_s", delay_s)
+    return math.ceil(round(seconds * 1000, 6))  # the rounding keeps a float's error from adding a millisecond
 
 
 def enqueue(limits: Limits, enqueue: Enqueue) -> StoreRequest[int]:

@@ -41,7 +41,7 @@ Check: TypeAlias = Callable[[str, Any], Any]
 DAY_S: Final = 86_400.0
 _INTEGERS: Final = ("int8", "int16", "int32", "int64", "longlong", "uint8", "uint16", "uint32", "uint64", "ulonglong")
 _PLAIN: Final[dict[str, Callable[[Any], Any]]] = {
-    **dict.fromkeys(("bool", "bool_"), bool),  # the name in NumPy 2, and in NumPy 1
+    "bool": bool,
     **dict.fromkeys(_INTEGERS, int),
     **dict.fromkeys(("float16", "float32", "float64"), float),
     "str_": str.__str__,  # str() and .item() drop zeros at the end

@@ -15,7 +15,7 @@ class Seconds(click.types.FloatParamType):
     def __init__(self, check: Check) -> None:
         self._check = check
 
-    def get_metavar(self, *_: Any, **__: Any) -> str:  # the parameters depend on click's release
+    def get_metavar(self, param: click.Parameter, ctx: click.Context) -> str:
         return "SECONDS"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:

@@ -164,8 +164,7 @@ def end_process() -> None:
 
 
 def trim_memory() -> None:
-    """Return all freed pages to the system. Does nothing if the allocator cannot trim (musl), or if an older Ray
-    bundles a psutil without `heap_trim`."""
+    """Return all freed pages to the system. Does nothing if the allocator cannot trim (musl)."""
     if _can_trim():
         psutil.heap_trim()
 

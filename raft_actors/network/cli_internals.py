@@ -5,7 +5,6 @@ ray_internals.py explains an `Ability`.
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from raft_actors.network.ray_internals import Ability, field_names
@@ -37,20 +36,6 @@ def node_addresses(head_address: str, timeout_s: float) -> list[str]:
     return [node.node_manager_address for node in nodes.values()]
 
 
-TOKEN_MODE: Final = Ability(
-    "ray._raylet:get_authentication_mode",
-    "ray._raylet:AuthenticationMode.TOKEN",
-    loss="raft-kv assumes that Ray sends no token unless RAY_AUTH_MODE is set",
-)
-
-
-def is_token_mode() -> bool:
-    if (found := TOKEN_MODE.find()) is None:
-        return False
-    current_mode, token_mode = found
-    return bool(current_mode() == token_mode)
-
-
 TOKEN_SETUP: Final = Ability(
     "ray._private.authentication.authentication_token_setup:ensure_token_if_auth_enabled",
     loss="Ray's messages about tokens may appear in the output of raft-kv",
@@ -60,8 +45,3 @@ TOKEN_SETUP: Final = Ability(
 def create_token_if_needed() -> None:
     (ensure_token,) = TOKEN_SETUP.require()
     ensure_token(create_token_if_missing=True)
-
-
-def hide_token_hints() -> None:
-    """Keeps `ray.init` from suggesting that tokens be disabled."""
-    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)

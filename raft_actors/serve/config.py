@@ -87,7 +87,8 @@ class QueueConfig:
     def of(cls, config: Any) -> Self:
         """Reads a `TaskProcessorConfig`. Raises `ConfigError`."""
         given = {field.name: getattr(config, field.name) for field in fields(cls)}
-        return cls(**given | {"adapter_config": _adapter_config(config.adapter_config)})
+        given["adapter_config"] = _adapter_config(config.adapter_config)
+        return cls(**given)
 
     def __post_init__(self) -> None:
         if type(self.max_retries) is not int or not 0 <= self.max_retries <= RETRIES_MAX:

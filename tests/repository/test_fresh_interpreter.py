@@ -75,8 +75,26 @@ def test_a_simulation_records_without_pyarrow_and_its_run_says_what_to_install(t
         f"with simulate(record_dir={str(tmp_path)!r}) as sim: sim.connect().put('a', 1)\n"
         "sim.run"
     )
-    assert done.stderr.endswith("ImportError: The analysis needs pyarrow: pip install pandas pyarrow matplotlib.\n")
+    assert done.stderr.endswith(
+        "ImportError: The analysis needs pyarrow: pip install --upgrade pandas pyarrow matplotlib.\n"
+    )
     assert '"put"' in next(tmp_path.glob("*/ops.jsonl")).read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "use",
+    [
+        "from raft_actors.analysis import load_run",
+        "from raft_actors.analysis import summary",
+        "from raft_actors.kv.cli.bench_results import require_analysis; require_analysis()",
+    ],
+)
+def test_the_analysis_rejects_pandas_2(tmp_path: Path, use: str) -> None:
+    (info := tmp_path / "pandas-2.3.3.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: pandas\nVersion: 2.3.3\n")
+    done = run(f"sys.path.insert(0, {str(tmp_path)!r})\n{use}")
+    assert "needs pandas 3.1, and found 2.3.3: pip install --upgrade pandas" in done.stderr.splitlines()[-1]
 
 
 def test_worlds_load_without_ray_and_pandas() -> None:

@@ -296,7 +296,7 @@ def _references_from_inside(actor: object, created: dict[str, Any], parts: Mappi
     inner_dicts = [inner for inner in cpython.referents(*parts.values()) if type(inner) is dict]
     reached = reachable(_frames_among(parts), actor, leaves=_CALLBACKS)
     in_frames = [obj for obj in reached if type(obj) not in _CALLBACKS]
-    inside = {id(obj): obj for obj in (created, *parts.values(), *inner_dicts, *in_frames)}
+    inside: dict[int, Any] = {id(obj): obj for obj in (created, *parts.values(), *inner_dicts, *in_frames)}
     counts = Counter(map(id, cpython.referents(*inside.values())))
     for obj in inside.values():
         if kind_of(obj) is not TypeKind.ARRAY:

@@ -29,6 +29,7 @@ import os
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from ray.exceptions import RayError, RayTaskError
@@ -489,6 +490,7 @@ class ArchiveStart:
         self.abandon()
         self._restorer = self._restorers.create(nodes[0], self._options)
         survivors = local.survivors if self._is_recovery else None
+        preview: Callable[[], Decision] = partial(self._call, "preview", local.clusters, survivors)
         try:
             self._call("probe", nodes)
         except BucketError as failure:
@@ -497,7 +499,7 @@ class ArchiveStart:
                 raise
             if self._call("any_passes", nodes[1:]):  # the bucket works, so the first node is at fault
                 raise
-            decision: Decision = self._call("preview", local.clusters, survivors)
+            decision = preview()
             if decision.action is not Action.RESUME:
                 raise
             if decision.is_checked:
@@ -507,8 +509,7 @@ class ArchiveStart:
                 )
             return decision
         self._probed = {node.node_id for node in nodes}
-        decision = self._call("preview", local.clusters, survivors)
-        return decision
+        return preview()
 
     def _first_nodes(self, options: GroupOptions, reports: Sequence[NodeReport]) -> list[RayNode]:
         """Returns the nodes for a new group. Waits a while and raises `Undecided` if a member has no node yet.

@@ -251,7 +251,6 @@ def test_one_cli_process_reads_what_another_wrote(shell: Shell) -> None:
 
 
 UNSENT, REJECTED = "`export RAY_AUTH_MODE=token`", "rejected the token"
-RAY_SENDS_UNASKED = [int(part) for part in ray.__version__.split(".")[:2]] >= [2, 61]
 
 
 @pytest.mark.slow_cluster
@@ -259,7 +258,7 @@ RAY_SENDS_UNASKED = [int(part) for part in ray.__version__.split(".")[:2]] >= [2
 @pytest.mark.parametrize(
     ("mode", "said"),
     [
-        ({}, REJECTED if RAY_SENDS_UNASKED else UNSENT),
+        ({}, REJECTED),
         ({"RAY_AUTH_MODE": "disabled"}, UNSENT),
         ({"RAY_AUTH_MODE": "token"}, REJECTED),
     ],

@@ -179,8 +179,7 @@ def test_the_error_is_short_and_complete_and_its_advice_works(store: kv.Client) 
     borrowed = do(server, lambda self: (self.idle.pop(), self.idle.clear())[0])  # the restart fills the empty pool
     crash(server)
     assert get(server.serve.remote()) == 2
-    if ray_internals.EARLIER_PROCESSES.problem() is None:
-        assert do(server, lambda self: self.idle.append(borrowed) or len(self.idle)) == 3
+    assert do(server, lambda self: self.idle.append(borrowed) or len(self.idle)) == 3
 
 
 def outcome(reference: Any) -> Any:

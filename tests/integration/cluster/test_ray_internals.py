@@ -140,7 +140,6 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     actor_internals.CRASH_TESTS: lambda: actor_internals.job_with_import_path([]),
     cli_internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
     cli_internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
-    cli_internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
     cli_internals.TOKEN_SETUP: ray_connection.create_token_quietly,
     local_ray_internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
     simulation_internals.SIMULATED_CALLS: call_ray_in_a_task,
@@ -169,9 +168,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 
 def test_the_installed_ray_has_every_name() -> None:
-    lost = [ability for ability in internals.ABILITIES if ability.problem()]
-    is_older = ray.__version__ < internals.TESTED_RAY
-    assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
+    assert [problem for ability in internals.ABILITIES if (problem := ability.problem())] == []
 
 
 @pytest.mark.parametrize(
@@ -253,7 +250,7 @@ def test_a_removed_name_is_reported_and_the_store_still_serves(
             assert sentence in str(raised.value)
         else:
             USES[ability]()
-            assert (sentence in caplog.text) == (ability is not internals.EARLIER_PROCESSES)
+            assert sentence in caplog.text
             caplog.clear()
             USES[ability]()
             assert sentence not in caplog.text, "the warning is repeated"

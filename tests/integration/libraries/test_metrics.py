@@ -34,7 +34,7 @@ def prometheus(directory: Path) -> Iterator[str]:
     (port,) = free_ports(1)
     (node,) = ray.nodes()
     target = f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
-    token = {"credentials_file": str(Path.home() / ".ray" / "auth_token")}  # Ray wants it since 2.61
+    token = {"credentials_file": str(Path.home() / ".ray" / "auth_token")}
     jobs = [{"job_name": "ray", "static_configs": [{"targets": [target]}], "authorization": token}]
     config = {
         "global": {"scrape_interval": "8s"},  # also the timeout of a scrape, which takes over 2 s on a busy machine

@@ -122,7 +122,7 @@ def main(page: str, *wanted: str) -> None:
         log_to_driver=False,
         logging_level="ERROR",
     )
-    os.environ.update(RAY_ADDRESS=ray.get_runtime_context().gcs_address, RAY_AUTH_MODE="token")
+    os.environ["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
     run_the_first_program(Path(page))
     with kv.start("work") as store:
         check_priority("work")

@@ -72,7 +72,6 @@ class BareCluster:
         self.environment = inherited | {
             CHECK_VARIABLE: "1",
             "RAY_TMPDIR": ray_folder,
-            "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_enable_worker_prestart": "0",

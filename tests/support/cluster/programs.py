@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 import ray
-from ray._private.authentication.authentication_utils import is_token_auth_enabled
 from ray._private.state import actors
 
 from raft_actors import kv
@@ -42,9 +41,8 @@ runpy.run_path(sys.argv[0], {"print": print_when_asked}, "__main__")
 
 
 def joining_environment() -> dict[str, str]:
-    """The environment in which a script joins this process's Ray cluster. An explicit address needs the auth mode."""
-    mode = "token" if is_token_auth_enabled() else "disabled"  # the default depends on Ray's version
-    return dict(os.environ) | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address, "RAY_AUTH_MODE": mode}
+    """The environment in which a script joins this process's Ray cluster."""
+    return dict(os.environ) | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
 
 
 def kill_actors(class_name: str) -> None:

@@ -77,7 +77,7 @@ def test_the_steps_of_two_sweeps_come_before_their_warm_up(run: Run) -> None:
 
 def test_short_steps_are_compared_step_by_step_if_they_are_repeated(run: Run) -> None:
     def first_seconds(ops: pd.DataFrame) -> pd.DataFrame:
-        return ops.groupby(["run", "fault"], observed=True).head(4)
+        return ops.groupby(["run", "fault"]).head(4)
 
     once, often = (first_seconds(analysis.concat(dict.fromkeys(range(count), run))) for count in (1, 5))
     assert ["fault" in analysis.compare(each, each) for each in (once, often)] == [False, True]

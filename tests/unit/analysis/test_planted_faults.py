@@ -35,7 +35,7 @@ MISSING: Final = [0, None]
 
 
 def rows_by_client(run: Run) -> dict[str, list[Row]]:
-    return {str(client): list(rows_of(ops)) for client, ops in run.ops.groupby("client", observed=True)}
+    return {str(client): list(rows_of(ops)) for client, ops in run.ops.groupby("client")}
 
 
 def judged(run: Run, rows: dict[str, list[Row]]) -> Judgement:

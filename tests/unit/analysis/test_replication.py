@@ -101,7 +101,7 @@ def test_lag_does_not_depend_on_which_member_leads(leader: int) -> None:
         for member in range(3)
     ]
     lag = analysis.replication_lag(frame_from_rows("samples", samples))
-    assert {member: set(rows["behind_entries"]) for member, rows in lag.groupby("member", observed=True)} == {
+    assert {member: set(rows["behind_entries"]) for member, rows in lag.groupby("member")} == {
         member: {0 if member == leader else 300} for member in range(3)
     }
 
@@ -208,7 +208,7 @@ class TestFramesFitTogether:
 
     def test_several_runs_in_one_frame(self, run: analysis.Run) -> None:
         both = analysis.concat({"before": run, "after": run})
-        assert both.groupby("run", observed=True).size().to_dict() == {"before": 3, "after": 3}
+        assert both.groupby("run").size().to_dict() == {"before": 3, "after": 3}
         assert both.dtypes.drop(["run", "phase"]).equals(run.ops.dtypes)
         assert analysis.concat({"a": run}, "rpcs")["src"].tolist() == ["c", 0]
         with pytest.raises(ValueError, match="at least one run"):

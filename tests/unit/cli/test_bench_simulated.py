@@ -232,7 +232,7 @@ def test_a_volume_of_another_user_gets_one_warning(tmp_path: Path, caplog: pytes
 def test_a_missing_package_shows_before_the_experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = bench(f"bench --simulate {TINY}", tmp_path, exit_code=1)
-    assert result.stderr == "Error: The analysis needs matplotlib: pip install pandas pyarrow matplotlib.\n"
+    assert result.stderr == "Error: The analysis needs matplotlib: pip install --upgrade pandas pyarrow matplotlib.\n"
 
 
 def test_a_percentile_among_the_failures_is_the_top_of_its_range() -> None:

@@ -25,7 +25,6 @@ from raft_actors.kv.cli.doctor import (
     security_risks,
     security_rows,
 )
-from raft_actors.network import cli_internals
 from raft_actors.network.names import peer_name
 from tests.support.cluster.metrics import answers
 
@@ -184,21 +183,14 @@ class TestSecurity:
             said = repr(security_rows(environment, tmp_path)) + repr(security_risks(environment, tmp_path))
             assert ("chmod 600" in said, "sesame" in said) == (hint, False)
 
-    def test_ray_2_61_sends_a_token_unless_it_is_told_not_to(
-        self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-    ) -> None:
-        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: True)
+    def test_ray_sends_a_token_unless_it_is_told_not_to(self, tmp_path: Path) -> None:
         assert "not set: a token is sent" in repr(security_rows({}, tmp_path))
         assert security_risks({}, tmp_path) == []
         assert "can run code" in security_risks({"RAY_AUTH_MODE": "disabled"}, tmp_path)[0]
 
-    def test_the_risks_of_running_without_token_and_tls_are_explained(
-        self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-    ) -> None:
-        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: False)
+    def test_the_risks_of_running_without_token_and_tls_are_explained(self, tmp_path: Path) -> None:
         said = repr(security_rows({}, tmp_path))
-        assert "can run code" in security_risks({}, tmp_path)[0]
-        unsent = {"RAY_AUTH_TOKEN": "sesame"}
+        unsent = {"RAY_AUTH_MODE": "disabled", "RAY_AUTH_TOKEN": "sesame"}
         assert "can run code" in security_risks(unsent, tmp_path)[0], "a token that Ray did not want protects nothing"
         assert "can be read on the network" in said
         assert "'on'" in repr(security_rows({"RAY_USE_TLS": "1"}, tmp_path))

@@ -300,10 +300,10 @@ class TestWithoutExtras:
     @pytest.mark.long
     def test_the_demo_and_the_benchmark_load_without_pandas(self) -> None:
         done = self.run("raft_actors.kv.cli.main", "bench", "--drop=0", without="pandas pyarrow matplotlib")
-        assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
+        assert done.stderr == "Error: The analysis needs pandas: pip install --upgrade pandas pyarrow matplotlib.\n"
 
     @pytest.mark.long
     def test_the_analysis_without_pandas_says_in_one_sentence_what_to_install(self) -> None:
         done = self.run("raft_actors.analysis.__main__", "summary", str(ROOT), without="pandas")
         assert (done.returncode, done.stdout) == (1, "")
-        assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
+        assert done.stderr == "Error: The analysis needs pandas: pip install --upgrade pandas pyarrow matplotlib.\n"

@@ -28,12 +28,12 @@ NO_HTTP2 = b"SSH-2.0-OpenSSH_9.2\r\n"
 
 @pytest.fixture(autouse=True)
 def clean_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Clears Ray's variables and token, shortens timeouts, and forbids `ray.init`. Ray acts as before version 2.61."""
+    """Clears Ray's variables and token, turns tokens off, shortens timeouts, and forbids `ray.init`."""
     for name in [name for name in os.environ if name.startswith("RAY_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(ray_connection, "PROBE_S", 0.2)
-    monkeypatch.setattr(cli_internals, "is_token_mode", lambda: False)
+    monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
     monkeypatch.setattr(ray_connection.ray, "init", lambda **_: pytest.fail("Ray would try for a minute"))
 
 
@@ -113,8 +113,8 @@ class TestTokens:
     @pytest.mark.parametrize(
         ("mode", "file", "said"),
         [
-            ("", True, "`export RAY_AUTH_MODE=token`"),
-            ("", False, "Copy ~/.ray/auth_token from its head node, and run `export RAY_AUTH_MODE=token`"),
+            ("disabled", True, "`export RAY_AUTH_MODE=token`"),
+            ("disabled", False, "Copy ~/.ray/auth_token from its head node, and run `export RAY_AUTH_MODE=token`"),
             ("token", True, "rejected the token in"),
         ],
     )
@@ -124,29 +124,27 @@ class TestTokens:
         if file:
             Path.home().joinpath(".ray").mkdir()
             Path.home().joinpath(".ray", "auth_token").write_text("sesame")
-        if mode:
-            monkeypatch.setenv("RAY_AUTH_MODE", mode)
+        monkeypatch.setenv("RAY_AUTH_MODE", mode)
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
         sentence = rejection(listener(GREETING))
         assert said in sentence
         assert "sesame" not in sentence
-        assert os.environ.get("RAY_AUTH_MODE", "") == mode, "a secret goes only where its owner sends it"
+        assert os.environ["RAY_AUTH_MODE"] == mode, "a secret goes only where its owner sends it"
         assert capfd.readouterr().err == ""
 
     def test_a_missing_token_is_reported_without_calling_ray(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(cli_internals, "node_addresses", lambda *_: pytest.fail("asked"))
-        with monkeypatch.context() as newer:  # Ray 2.61 sends one unless it is told not to
-            newer.setattr(cli_internals, "is_token_mode", lambda: True)
-            assert "there is no token" in rejection(listener(GREETING))
+        monkeypatch.delenv("RAY_AUTH_MODE")
+        assert "there is no token" in rejection(listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_MODE", "token")
         assert "there is no token" in rejection(listener(GREETING))
 
     def test_a_rejected_automatic_token_gets_both_possible_remedies(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(cli_internals, "is_token_mode", lambda: True)
+        monkeypatch.delenv("RAY_AUTH_MODE")
         monkeypatch.setattr(cli_internals, "local_cluster_address", lambda: listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
@@ -155,17 +153,12 @@ class TestTokens:
             assert "rejected the token in $RAY_AUTH_TOKEN. Copy ~/.ray/auth_token" in sentence
             assert "`export RAY_AUTH_MODE=disabled` if the cluster uses no token" in sentence
 
-    def test_a_local_cluster_is_joined_once_a_token_is_set(
-        self, listener: Any, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        joined: list[str] = []
-        monkeypatch.setattr(ray_connection.ray, "init", lambda address, **_: joined.append(address))
-        monkeypatch.setattr(cli_internals, "local_cluster_address", lambda: listener(GREETING))
-        head(monkeypatch, AuthenticationError("InvalidAuthToken"))
-        assert "(on this machine) requires a token. Copy" in rejection("auto"), "as for another user's cluster"
-        monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
-        connect_to_ray("auto")
-        assert joined == ["auto"]
+    @pytest.mark.parametrize("mode", ["", "off"])
+    def test_a_mode_that_ray_rejects_is_named(self, listener: Any, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+        monkeypatch.setenv("RAY_AUTH_MODE", mode)
+        assert rejection(listener(GREETING)).startswith(f"$RAY_AUTH_MODE is {mode!r}")
+        with pytest.raises(NoRay, match="`unset RAY_AUTH_MODE`"):
+            ray_connection.create_token_quietly()
 
     def test_token_source_finds_the_variable_or_the_file(self, tmp_path: Path) -> None:
         assert token_source({}, tmp_path) is None

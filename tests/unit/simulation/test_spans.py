@@ -85,7 +85,7 @@ class TestTheManualsScheduler:
     @pytest.mark.long
     def test_the_statistics_and_plots_take_spans(self, scheduler: Run) -> None:
         spans = scheduler.spans
-        counts = analysis.summary(spans, by=["op", "fault"]).groupby("op", observed=True)["count"].sum()
+        counts = analysis.summary(spans, by=["op", "fault"]).groupby("op")["count"].sum()
         assert (counts["acquire"], counts["transact"]) == (20, 20)
         assert set(analysis.compare(spans, spans).dropna(subset="ratio")["ratio"]) == {1}
         joined = analysis.concat({1: scheduler, 2: scheduler}, "spans", names=["seed"])

@@ -23,13 +23,13 @@ def is_valid_id(text: object) -> bool:
 
 def checked_id(entity_id: str) -> str:
     """Returns the id as a plain str, even if it was a NumPy string. Raises `InvalidArgument`."""
-    entity_id = plain(entity_id)
-    if not is_valid_id(entity_id):
+    text: str = plain(entity_id)
+    if not is_valid_id(text):
         raise InvalidArgument(
-            f"this {type(entity_id).__name__} is no id of an entity, so nothing was done: pass a str of 1 to "
+            f"this {type(text).__name__} is no id of an entity, so nothing was done: pass a str of 1 to "
             f"{ID_BYTES_MAX} bytes of UTF-8"
         )
-    return entity_id
+    return text
 
 
 def checked_ids(column: Sequence[object]) -> list[str]:

@@ -24,8 +24,6 @@ import sys
 
 LARGEST_BYTES = 1 << 17
 """The largest request: a command line and its environment."""
-NO_JOB = "ffffffff"
-"""The job id of a worker that Ray has started in advance, and may give to any job."""
 LOADED = (
     "ray._private.workers.default_worker",
     "raft_actors.faults.injector",
@@ -79,9 +77,6 @@ def load(environment: dict[str, str]) -> None:
     if "ray" in sys.modules:
         return
     os.environ.update(environment)
-    # Ray 2.56 would take every fork for a worker of the first request's job, and end it with that request's raylet.
-    os.environ["RAY_JOB_ID"] = NO_JOB
-    os.environ["RAY_RAYLET_PID"] = str(os.getpid())
     gc.disable()  # imports leave hardly any garbage
     import ray.actor  # only now: Ray reads its environment when it is imported
 
