@@ -47,7 +47,7 @@ def _array_rule(cls: type, base: type) -> Reduce | None:
 
 
 ROWS: Final = [
-    # Python 3.11 to 3.14. `Counter` counts as a subclass of `dict`.
+    # Python 3.14. `Counter` counts as a subclass of `dict`.
     Row("collections", "OrderedDict defaultdict deque", container_rule),
     Row("builtins", "dict list set", container_rule),
     Row("builtins", "int float complex str bytes bytearray tuple frozenset", value_rule),
@@ -59,10 +59,10 @@ ROWS: Final = [
     Row("types", "SimpleNamespace", value_rule),
     Row("uuid", "UUID", value_rule),
     Row("ctypes", "Array.__class__", _always(library_types.reduce_array_class)),  # as in hdrhistogram 0.10.8
-    # NumPy 2.4
+    # NumPy 2.6
     Row("numpy", "ndarray", _always(library_types.reject_mapped_array), is_for_state=True),
     Row("numpy", "ndarray", _array_rule),
-    # PyTorch 2.13
+    # PyTorch 2.16
     Row("torch", "Tensor", _always(library_types.reduce_tensor), is_for_state=True),
     Row("torch", "TypedStorage UntypedStorage", _always(library_types.reduce_storage), is_for_state=True),
     Row("torch", "nn.Module", _always(library_types.reduce_module), is_for_state=True),

@@ -191,7 +191,7 @@ def _parts(pair: _Pair, has_own_pickle: bool) -> Iterator[_Pair]:
 
 def _attributes(value: Any, has_own_pickle: bool) -> dict[str, Any]:
     attributes = attributes_of(value)
-    # A tensor of PyTorch 2.13 has attributes that are not in its dict.
+    # A tensor of PyTorch 2.16 has attributes that are not in its dict.
     if has_own_pickle and "grad_fn" in dir(type(value)):
         attributes |= {"grad": value.grad} if value.is_leaf else {"grad_fn": value.grad_fn}
     return attributes
