@@ -98,5 +98,5 @@ else:
             return _find(name)
         except ModuleNotFoundError as missing:
             if missing.name in _extra.PACKAGES:
-                _extra.require_packages(missing.name)
+                _extra.require_package(missing.name)
             raise

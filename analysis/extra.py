@@ -12,21 +12,19 @@ from typing import Final
 
 PACKAGES: Final = ("pandas", "pyarrow", "matplotlib")
 PANDAS_MIN: Final = "3.1"
+_ADVICE: Final = f"pip install --upgrade {' '.join(PACKAGES)}."
 
 
-def require_packages(*names: str) -> None:
-    """Raises `ImportError` if one of these packages is missing, or if the installed pandas is too old."""
-    from importlib import metadata  # noqa: PLC0415 - a slow import, which most commands are spared
+def require_package(name: str) -> None:
+    """Raises `ImportError` if the package is missing."""
+    if find_spec(name) is None:
+        raise ImportError(f"The analysis needs {name}: {_ADVICE}", name=name)
 
-    advice = f"pip install --upgrade {' '.join(PACKAGES)}."
-    for name in names:
-        if find_spec(name) is None:
-            raise ImportError(f"The analysis needs {name}: {advice}", name=name)
-    pandas = next(iter(metadata.distributions(name="pandas")), None)
-    if pandas is not None and _release(pandas.version) < _release(PANDAS_MIN):
-        raise ImportError(
-            f"The analysis needs pandas {PANDAS_MIN}, and found {pandas.version}: {advice}", name="pandas"
-        )
+
+def require_pandas_version(version: str) -> None:
+    """Raises `ImportError` if this version of pandas is too old."""
+    if _release(version) < _release(PANDAS_MIN):
+        raise ImportError(f"The analysis needs pandas {PANDAS_MIN}, and found {version}: {_ADVICE}", name="pandas")
 
 
 def _release(version: str) -> list[int]:

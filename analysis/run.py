@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 import pandas as pd
 
 from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
-from raft_actors.analysis.extra import require_packages
+from raft_actors.analysis.extra import require_pandas_version
 from raft_actors.analysis.terminal import printable
 from raft_actors.analysis.wording import counted, simulated
 from raft_actors.errors import ConfigError
@@ -27,7 +27,7 @@ from raft_actors.recording.schema import FRAMES
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-require_packages("pandas")  # here, because every function that takes a run or its frames imports this module
+require_pandas_version(pd.__version__)  # here, because all code that takes a run or its frames imports this module
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from importlib import metadata
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -37,7 +39,11 @@ def require_analysis() -> None:
     Imports nothing, so that the table does not wait for matplotlib, which only the report needs.
     """
     try:
-        extra.require_packages(*extra.PACKAGES)
+        for name in extra.PACKAGES:
+            extra.require_package(name)
+        with suppress(metadata.PackageNotFoundError):  # a job's `py_modules` has no version
+            if version := metadata.version("pandas"):
+                extra.require_pandas_version(version)
     except ImportError as missing:
         raise click.ClickException(str(missing)) from missing
 

@@ -479,8 +479,8 @@ def security_risks(environment: Mapping[str, str], home: Path) -> list[str]:
     if not sends_token(environment):
         return [
             "Ray accepted this connection without a token, so any process that can reach Ray's ports can run code, "
-            "and read and write every store. Run `ray get-auth-token --generate` and start Ray with "
-            "RAY_AUTH_MODE=token, or restrict access to those ports"
+            "and read and write every store. Run `ray get-auth-token --generate` and start Ray without "
+            "RAY_AUTH_MODE=disabled, or restrict access to those ports"
         ]
     source = token_source(environment, home)
     if isinstance(source, Path) and stat.S_IMODE(source.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):

@@ -36,7 +36,7 @@ class Machine:
         for name in ("Makefile", ".python-version", "constraints.txt"):
             shutil.copy(ROOT / name, self.clone)
         (home / "bin").mkdir()
-        for tool in ("bash", "make", "ls", "rm", "mkdir", "cp", "touch"):
+        for tool in ("bash", "make", "ls", "rm", "mkdir", "mv", "cp", "touch"):
             (home / "bin" / tool).symlink_to(shutil.which(tool))
         self.variables = {"PATH": str(home / "bin"), "HOME": str(home)}
 
@@ -51,7 +51,7 @@ class Machine:
 
     def make(self, *arguments, exit_code=0):
         """Makes the environment, without its packages. Returns the messages."""
-        command = ["make", ".venv/pyvenv.cfg", *arguments]
+        command = ["make", f"{self.variables.get('VENV', '.venv')}/pyvenv.cfg", *arguments]
         done = subprocess.run(
             command, cwd=self.clone, env=self.variables, capture_output=True, text=True, timeout=100, check=False
         )
@@ -141,3 +141,21 @@ def test_a_folder_that_is_no_environment_is_kept(machine):
     own = machine.add(machine.venv / "bin/python", WRONG)  # as in an environment of conda
     assert "is not a virtual environment" in machine.make(exit_code=2)
     assert own.read_text().endswith(f"{WRONG}\n")
+
+
+@pytest.mark.parametrize("path", ["../own", "build/../../own"])
+def test_the_users_own_environment_is_kept(machine, path):
+    machine.add(f"python{WANTED}", RIGHT)
+    (machine.clone / "build").mkdir()
+    machine.venv, machine.variables["VENV"] = machine.home / "own", path
+    machine.add_stale_environment()
+    assert "make does not delete it" in machine.make(exit_code=2)
+    assert (machine.venv / ".created").exists()
+
+
+def test_an_interrupted_deletion_does_not_stop_the_next_make(machine):
+    machine.add(f"python{WANTED}", RIGHT)
+    machine.add_stale_environment()
+    machine.add("rm", f'{shutil.which("find")} "$2" -name pyvenv.cfg -delete; exit 130')
+    machine.make(exit_code=2)
+    machine.make()

@@ -85,8 +85,8 @@ def test_a_simulation_records_without_pyarrow_and_its_run_says_what_to_install(t
 @pytest.mark.parametrize(
     "use",
     [
-        "from raft_actors.analysis import load_run",
-        "from raft_actors.analysis import summary",
+        "import pandas; pandas.__version__ = '2.3.3'; from raft_actors.analysis import load_run",
+        "import pandas; pandas.__version__ = '2.3.3'; from raft_actors.analysis import summary",
         "from raft_actors.kv.cli.bench_results import require_analysis; require_analysis()",
     ],
 )

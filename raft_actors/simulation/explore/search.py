@@ -192,7 +192,7 @@ def _counterexample(
 
 
 def _run_of(result: TrialResult) -> Any:
-    """Returns the recorded run, or None without pandas."""
+    """Returns the recorded run, or None if the analysis lacks its packages."""
     with suppress(ImportError):
         return result.sim.run
     return None
