@@ -10,6 +10,7 @@ import json
 import shutil
 import subprocess
 import threading
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -56,9 +57,14 @@ def asked(address: str, expression: str) -> list[Any]:
     """The result of a query now."""
     query = expression.replace("$group", "running").replace("$__rate_interval", "1m")
     url = f"http://{address}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
-    with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as answer:
-        result: list[Any] = json.load(answer)["data"]["result"]
-        return result
+    try:
+        with urllib.request.urlopen(url, timeout=10) as answer:
+            result: list[Any] = json.load(answer)["data"]["result"]
+            return result
+    except urllib.error.HTTPError as not_ready:
+        not_ready.close()  # it is also an open response
+    except OSError:
+        pass  # Prometheus does not listen yet
     return []
 
 
