@@ -52,9 +52,17 @@ def python_without_our_packages(folder: Path) -> Path:
     return folder / "bin" / "python"
 
 
+_given_ports: set[int] = set()
+
+
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
+    """Never returns a port twice. The system may offer it again while its first user has yet to listen."""
+    while True:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port: int = listener.getsockname()[1]
+        if port not in _given_ports:
+            _given_ports.add(port)
+            return port
 
 
 class BareCluster:
