@@ -53,6 +53,7 @@ from raft_actors.common.system import boot_id
 from raft_actors.errors import HeadUnreachable, RecorderUnreachable, UnsupportedEnvironment
 from raft_actors.network.actors import (
     ACTOR_ENDED,
+    call_with_own_task_ids,
     connection,
     find_actor,
     has_left_ray,
@@ -274,6 +275,9 @@ class RemoteRecorder:
         second sends an empty message, which withdraws the announcement. The third sends nothing, unless a heartbeat is
         due.
         """
+        call_with_own_task_ids(lambda: self._send_from_this_thread(is_last=is_last, signs_off=signs_off))
+
+    def _send_from_this_thread(self, *, is_last: bool, signs_off: bool) -> None:
         with self._sending, IN_USE, contextlib.suppress(RayError, HeadUnreachable, UnsupportedEnvironment):
             if connection() != self._connection and not has_left_ray():
                 if connection() is None:

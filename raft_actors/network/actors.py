@@ -17,7 +17,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache, lru_cache
 from typing import Any, Final, TypeAlias, TypeVar
@@ -112,6 +112,23 @@ def runtime_context() -> Any:
     """Returns Ray's one context of this process. Ray's own call takes a lock, for which a signal handler that calls the
     store would wait for ever."""
     return ray.get_runtime_context()
+
+
+def call_with_own_task_ids(function: Callable[[], None]) -> None:
+    """Calls `function`, in a new thread if this thread's actor calls would have the same ids as those of other workers.
+
+    Ray 2.61 derives a call's id from the calling thread's task. A worker's main thread has none while its actor ends,
+    as in `__ray_shutdown__`. Ray aborts an actor that runs two calls with one id at the same time.
+    """
+    if threading.current_thread() is threading.main_thread() and is_worker() and not runtime_context().get_task_id():
+        with ThreadPoolExecutor(1, "last calls") as pool:
+            try:
+                calling = pool.submit(function)
+            except RuntimeError:  # the system has no thread left, and a clash of ids is only a risk
+                pass
+            else:
+                return calling.result()
+    return function()
 
 
 def was_restarted() -> bool:

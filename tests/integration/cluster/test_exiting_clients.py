@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from threading import Event
+from threading import Event, current_thread
 from typing import Any
 
 import psutil
@@ -321,3 +321,51 @@ def test_a_labelled_client_connects_and_closes_while_the_injector_is_frozen(
             assert time.monotonic() - began_s < wire.ANSWER_S
         finally:
             injector.resume()
+
+
+@pytest.mark.parametrize("ending", ["open", "closes", "durable"])
+def test_the_last_rows_of_exiting_actors_are_sent_with_different_task_ids(
+    group_name: str, data_dir: str, tmp_path: Path, ending: str
+) -> None:
+    """Ray would abort the recorder if it ran two calls with one id at the same time. Before each batch, a probe notes the
+    id that the sending thread gets."""
+    ids = tmp_path / "ids"
+    ids.touch()
+
+    @ray.remote(num_cpus=0)
+    class Probe:
+        def note(self):
+            with ids.open("a") as file:
+                print(ray.get_runtime_context().get_task_id(), file=file)
+
+    class Writer:
+        def write(self, probe):
+            def note_and_take(recorder):
+                if recorder._thread is not current_thread():
+                    ray.get(probe.note.remote(), timeout=PATIENCE_S)
+                return take(recorder)
+
+            take = remote_recorder.RemoteRecorder._take_batch
+            remote_recorder.RemoteRecorder._take_batch = note_and_take
+            self.store = kv.connect(group_name, timeout_s=PATIENCE_S)
+            self.store.put("a", 1)
+
+        def __ray_shutdown__(self):
+            if ending == "closes":
+                self.store.put("b", 1)
+                self.store.close()
+
+    if ending == "durable":
+        Writer = kv.durable(group_name, transient=["store"])(Writer)
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False):
+        probe = Probe.remote()
+        for _ in range(2):
+            before = ids.read_text()
+            writer = ray.remote(num_cpus=0)(Writer).remote()
+            pid = ray.get(writer.__ray_call__.remote(lambda _: os.getpid()), timeout=PATIENCE_S)
+            writer.write.remote(probe)
+            writer.__ray_terminate__.remote()
+            eventually(lambda pid=pid: not psutil.pid_exists(pid), EXIT_S)
+            assert ids.read_text() != before, "the actor has taken no batch at its exit"
+    noted = ids.read_text().split()
+    assert len(set(noted)) == len(noted)
