@@ -327,8 +327,8 @@ def test_a_labelled_client_connects_and_closes_while_the_injector_is_frozen(
 def test_the_last_rows_of_exiting_actors_are_sent_with_different_task_ids(
     group_name: str, data_dir: str, tmp_path: Path, ending: str
 ) -> None:
-    """Ray would abort the recorder if it ran two calls with one id at the same time. Before each batch, a probe notes the
-    id that the sending thread gets."""
+    """Ray would abort the recorder if it ran two calls with one id at the same time. Before each batch, a probe notes
+    the id that the sending thread gets."""
     ids = tmp_path / "ids"
     ids.touch()
 
