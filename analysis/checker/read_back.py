@@ -90,14 +90,14 @@ def _paired(rows: pd.DataFrame, others: pd.DataFrame, direction: Literal["backwa
     )
 
 
-def _versions_in_parts(ops: pd.DataFrame) -> Iterator[tuple[object, ...]]:
+def _versions_in_parts(ops: pd.DataFrame) -> Iterator[tuple[str, bool, int, int, int, int]]:
     """Yields a row of `_TYPES` for each key of these operations on several keys. Version 0 is a missing key."""
     columns = (ops[name].tolist() for name in ("op", "parts", "conditions", *_TIMES))
-    for op, parts, conditions, *rest in zip(*columns, ops.index, strict=True):
+    for op, parts, conditions, t_invoke, t_return, row in zip(*columns, ops.index, strict=True):
         for each, (number, fingerprint) in json.loads(parts).items() if isinstance(parts, str) else ():
-            yield each, op in WRITE_OPS, 0 if fingerprint is None else number or 0, *rest
+            yield each, op in WRITE_OPS, 0 if fingerprint is None else number or 0, t_invoke, t_return, row
         for each, number in json.loads(conditions).items() if isinstance(conditions, str) else ():
-            yield each, False, number, *rest
+            yield each, False, number, t_invoke, t_return, row
 
 
 def loads(run: Run, seen: Accesses) -> pd.DataFrame:

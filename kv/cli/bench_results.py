@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from importlib import metadata
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 
 from raft_actors import analysis
-from raft_actors.analysis import extra, wording
+from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.analysis.exit_codes import OF_JUDGEMENT
+from raft_actors.analysis.extra import require_packages
 from raft_actors.kv.cli import demo_steps
 from raft_actors.kv.cli.bench_faults import PARAMETERS, Experiment, LeaderKills, Recorded, Setup, Sweep
 from raft_actors.kv.cli.demo_run import VERDICTS
@@ -39,11 +38,7 @@ def require_analysis() -> None:
     Imports nothing, so that the table does not wait for matplotlib, which only the report needs.
     """
     try:
-        for name in extra.PACKAGES:
-            extra.require_package(name)
-        with suppress(metadata.PackageNotFoundError):  # a job's `py_modules` has no version
-            if version := metadata.version("pandas"):
-                extra.require_pandas_version(version)
+        require_packages()
     except ImportError as missing:
         raise click.ClickException(str(missing)) from missing
 

@@ -86,7 +86,7 @@ def create_token_quietly() -> None:
 
     Raises `NoRay` if the token cannot be saved.
     """
-    # The ability is looked up here, so that a warning about it is not silenced below.
+    # `find` warns if Ray lacks the function. Call it here, because the block below would hide that warning.
     if not sends_token(os.environ) or cli_internals.TOKEN_SETUP.find() is None:
         return
     try:
@@ -114,7 +114,7 @@ def token_source(environment: Mapping[str, str], home: Path) -> str | Path | Non
 
 
 def sends_token(environment: Mapping[str, str]) -> bool:
-    """Whether Ray sends a token from here. Raises `NoRay` for a mode that Ray rejects."""
+    """Whether Ray sends an authentication token in this environment. Raises `NoRay` if $RAY_AUTH_MODE is invalid."""
     mode = environment.get("RAY_AUTH_MODE", "token")
     if mode.lower() not in ("token", "disabled"):
         raise NoRay(f"$RAY_AUTH_MODE is {mode!r}, but Ray takes only 'token' or 'disabled'. Run `unset RAY_AUTH_MODE`.")
@@ -180,7 +180,7 @@ def _speaks_plain_http2(connection: socket.socket) -> bool:
 
 
 def _require_access(address: str, label: str, probe_s: float) -> None:
-    """Raises `NoRay` unless the head at `address` accepts this process with its current token, or lack of one."""
+    """Raises `NoRay` if the head at `address` rejects this process, as for a wrong or missing authentication token."""
     source = token_source(os.environ, home_folder())
     sends = sends_token(os.environ)
     if sends and source is None:  # Ray would terminate this process

@@ -115,16 +115,17 @@ def runtime_context() -> Any:
 
 
 def call_with_own_task_ids(function: Callable[[], None]) -> None:
-    """Calls `function`, in a new thread if this thread's actor calls would have the same ids as those of other workers.
+    """Calls `function` in a thread whose actor calls get unique task ids, and waits for it.
 
-    Ray 2.61 derives a call's id from the calling thread's task. A worker's main thread has none while its actor ends,
-    as in `__ray_shutdown__`. Ray aborts an actor that runs two calls with one id at the same time.
+    Ray 2.61 derives a call's task id from the task that the calling thread runs. While an actor ends, as in
+    `__ray_shutdown__`, its main thread runs no task, so the calls of all ending actors get the same ids. Ray aborts an
+    actor that runs two calls with one id at the same time. Only in that case does this function start a new thread.
     """
     if threading.current_thread() is threading.main_thread() and is_worker() and not runtime_context().get_task_id():
         with ThreadPoolExecutor(1, "last calls") as pool:
             try:
                 calling = pool.submit(function)
-            except RuntimeError:  # the system has no thread left, and a clash of ids is only a risk
+            except RuntimeError:  # no thread can be started: rather risk equal ids than skip the call
                 pass
             else:
                 return calling.result()

@@ -10,7 +10,6 @@ import json
 import os
 import secrets
 import shutil
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -23,6 +22,7 @@ from typing import Any, Final
 import psutil
 
 from raft_actors.peer.engine import CHECK_VARIABLE
+from tests.support.bucket_servers import free_ports
 from tests.support.cluster.world import PATIENCE_S, eventually
 
 START_ATTEMPTS: Final = 3
@@ -56,10 +56,9 @@ _given_ports: set[int] = set()
 
 
 def free_port() -> int:
-    """Never returns a port twice. The system may offer it again while its first user has yet to listen."""
+    """Never returns a port twice. The system may offer a port again until a process listens on it."""
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port: int = listener.getsockname()[1]
+        [port] = free_ports(1)
         if port not in _given_ports:
             _given_ports.add(port)
             return port

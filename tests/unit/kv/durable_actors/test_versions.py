@@ -217,8 +217,11 @@ def put_the_state_of_release_1_0_0(store: kv.Client) -> None:
 
 
 CANNOT_SAVE_OLD_BYTECODE = pytest.mark.xfail(
-    raises=kv.errors.TypeMismatch, reason="a class that holds another Python's bytecode loads, but cannot be saved"
+    raises=kv.errors.TypeMismatch,
+    reason="a known fault: cloudpickle cannot save the class `Helper` again, because its bytecode is Python 3.11's",
 )
+"""A durable actor with that class in an attribute cannot start. The mark is strict, so the test fails once the fault is
+fixed. Meanwhile, the other case checks the rest of the state, and the next test checks that the class loads."""
 
 
 @pytest.mark.parametrize("transient", [["durable_class"], pytest.param([], marks=CANNOT_SAVE_OLD_BYTECODE)], ids=str)

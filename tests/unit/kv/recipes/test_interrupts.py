@@ -44,6 +44,7 @@ def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[An
     """Raises Ctrl-C at the nth line that runs under the function `logic`. Returns the result or the error, which keeps
     its frames alive as a notebook does, and whether that line was reached."""
     count, is_inside = 0, False
+    last_lines: dict[int, int] = {}  # by the id of a frame
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         nonlocal count, is_inside
@@ -53,8 +54,9 @@ def interrupt(call: Callable[[], Any], logic: str, line_number: int) -> tuple[An
             is_inside = event == "call"
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
         # Python handles no signal at `try`, at the `return` of a name, or between a `with` block's body and its end.
-        is_header = frame.f_lineno in lines_of_with_headers(frame.f_code.co_filename)
-        if is_inside and event == "line" and not is_header and not re.fullmatch(r"try:|return \w+", line):
+        has_gone_back, last_lines[id(frame)] = frame.f_lineno < last_lines.get(id(frame), 0), frame.f_lineno
+        leaves_block = has_gone_back and frame.f_lineno in lines_of_with_headers(frame.f_code.co_filename)
+        if is_inside and event == "line" and not leaves_block and not re.fullmatch(r"try:|with .*|return \w+", line):
             count += 1
             if count == line_number:
                 raise KeyboardInterrupt
