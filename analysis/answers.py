@@ -324,7 +324,7 @@ def _longest_silence(run: Run) -> Iterator[tuple[float, str]]:
     if faults.empty:
         yield gap_ms, f"{text}, until {began_s + gap_ms / 1000:,.1f} s.{meanwhile}"
         return
-    names = [f"“{name}”" for name in map(fault_name, faults["kind"], faults["target"], faults["params"])]
+    names = [f"“{name}”" for name in map(fault_name, faults["kind"], faults["target"], faults["params"], strict=True)]
     if len(names) > FAULTS_NAMED_MAX:
         names[FAULTS_NAMED_MAX:] = [counted(len(names) - FAULTS_NAMED_MAX, "more fault")]
     others = f" It also overlaps {' and '.join(names[1:])}." if names[1:] else ""

@@ -65,7 +65,7 @@ class Questions(click.Group):
         """Run the command. If a question crashes, print the traceback here, because Python would exit with 1."""
         try:
             return super().invoke(ctx)
-        except (No, click.UsageError, click.exceptions.Exit):
+        except No, click.UsageError, click.exceptions.Exit:
             raise
         except BaseException as failure:
             if not isinstance(self.get_command(ctx, ctx.invoked_subcommand or ""), Question):

@@ -114,7 +114,7 @@ def _empty_frame(frame: FrameSchema) -> pd.DataFrame:
 def _to_arrow(column: Column, values: list[Any]) -> Any:
     try:
         return pa.array(values, pa.int64() if column.is_node else ARROW_TYPES[column.kind])
-    except (TypeError, ValueError):  # dicts, numbers among names, or an int that no float holds exactly
+    except TypeError, ValueError:  # dicts, numbers among names, or an int that no float holds exactly
         convert: Any = {ColumnType.DETAILS: json.dumps, ColumnType.FLOAT: float}.get(column.kind, str)
         return pa.array([None if each is None else convert(each) for each in values], ARROW_TYPES[column.kind])
 

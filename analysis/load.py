@@ -254,7 +254,7 @@ def _read_lines(paths: Iterable[Path], frame: FrameSchema) -> tuple[FrameBuilder
     for path, number, line in _lines_in(paths):
         try:
             parsed = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             unreadable_count += 1
             continue
         try:

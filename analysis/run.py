@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 require_pandas_version(pd.__version__)  # here, because all code that takes a run or its frames imports this module
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 GAPS: Final = {
     "dropped": "rows of {} were dropped when they were recorded",
@@ -156,7 +154,7 @@ def with_cache(run: Run) -> Run:
     return private
 
 
-def cached(function: Callable[P, T]) -> Callable[P, T]:
+def cached[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Marks a function whose first argument may be a run from `with_cache`. The other arguments must be hashable."""
 
     @wraps(function)

@@ -52,7 +52,7 @@ def escaping_errors() -> Iterator[None]:
             raise click.UsageError(printable(failure.format_message()), failure.ctx) from failure
         except click.ClickException as failure:
             raise click.ClickException(printable(failure.message)) from failure
-        except (click.exceptions.Exit, click.Abort, OSError, MemoryError):  # click and exit_codes.py handle these
+        except click.exceptions.Exit, click.Abort, OSError, MemoryError:  # click and exit_codes.py handle these
             raise
         except Exception as bug:
             print_traceback(bug)

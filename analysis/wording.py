@@ -88,7 +88,7 @@ def table(frame: pd.DataFrame) -> str:
     shown, intervals = split_intervals(shown)
     floats = [name for name in shown.columns if shown[name].dtype.kind == "f"]
     texts = {name: [measure(name, value) for value in shown[name].fillna(0)] for name in floats}
-    texts |= {name: list(map(str.__add__, texts[name], intervals[name])) for name in intervals}
+    texts |= {name: list(map(str.__add__, texts[name], intervals[name], strict=True)) for name in intervals}
     text = printable_table(shown.assign(**texts).astype(object).where(shown.notna(), "-"))
     return "\n".join([text, *map(printable, warning_lines(frame))])
 

@@ -14,7 +14,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raft_actors import backends
 from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend, connecting_in
@@ -23,8 +23,6 @@ from raft_actors.client.shared_client import SharedClient, end_client
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
-
-T = TypeVar("T")
 
 
 class Alarm(Protocol):
@@ -120,7 +118,7 @@ class _InMemory(StoreScope, ProvidedBackend):
     def name_of(self, name: str) -> str:
         return self.name
 
-    def connect(self, kind: Callable[..., T], name: str, *_: Any, **options: Any) -> T:
+    def connect[T](self, kind: Callable[..., T], name: str, *_: Any, **options: Any) -> T:
         with connecting_in(self):
             return kind(name, **options)  # there are no actors to ask
 

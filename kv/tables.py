@@ -24,7 +24,7 @@ def table_text(columns: Sequence[str], pages: Iterable[Iterable[Sequence[str]]])
         lines += rows
         # `zip` yields, for each column, its width so far and then its cells on this page.
         widths = [max(width, *map(len, texts), 0) for width, *texts in zip(widths, *lines, strict=True)]
-        yield "".join("  ".join(map(str.ljust, line, widths)).rstrip() + "\n" for line in lines)
+        yield "".join("  ".join(map(str.ljust, line, widths, strict=True)).rstrip() + "\n" for line in lines)
         lines = []
 
 

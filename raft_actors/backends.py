@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.client import exit_flush
 from raft_actors.client.discovery import CONNECT_TIMEOUT_S, RunningOptions, group_options, may_have_faults, recorder_of
@@ -30,8 +30,6 @@ from raft_actors.network.ray_internals import is_ray_client
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.first_write import StartCall
-
-T = TypeVar("T")
 
 
 class Precedence(IntEnum):
@@ -70,14 +68,14 @@ class StoreBackend:
         """Returns the name of the group that `name` means."""
         return name
 
-    def start(self, call: StartCall[T]) -> T:
+    def start[T](self, call: StartCall[T]) -> T:
         if is_ray_client():
             from raft_actors.cluster.caller.ray_client import start_as_task  # noqa: PLC0415
 
             return start_as_task(call)
         return call.start_members()
 
-    def connect(
+    def connect[T](
         self,
         kind: Callable[..., T],
         name: str,
@@ -108,7 +106,7 @@ class StoreBackend:
         """Returns what sends a new client's requests. `options` are those of `share_client`."""
         return share_client(name, **options)
 
-    def run(self, call: Callable[[Any], T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
+    def run[T](self, call: Callable[[Any], T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
         """Returns `call(rest of timeout_s)`, from a process that can reach the members."""
         if is_ray_client():
             from raft_actors.cluster.caller.ray_client import run_as_task  # noqa: PLC0415
@@ -117,7 +115,7 @@ class StoreBackend:
         return call(timeout_s)
 
 
-def _connect(
+def _connect[T](
     kind: Callable[..., T], name: str, timeout: Any, own_options: Callable[..., Any], options: dict[str, Any]
 ) -> T:
     """The part of `StoreBackend.connect` that asks the running group."""
@@ -136,7 +134,7 @@ def _connect(
 class ProvidedBackend(StoreBackend):
     """A store that the code under test neither starts nor stops. It keeps running, so that the test can inspect it."""
 
-    def start(self, call: StartCall[T]) -> T:
+    def start[T](self, call: StartCall[T]) -> T:
         with connecting_in(self):
             return call.attach()
 

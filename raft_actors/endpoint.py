@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from raft_actors.backends import RAY, Precedence, StoreBackend, backend_of, claimant_of, name_on_ray
 from raft_actors.client.discovery import check_running_version
@@ -15,8 +15,6 @@ from raft_actors.common.checks import unchecked
 from raft_actors.common.clock import REAL, ClientRuntime
 from raft_actors.network.actors import connection, head_timeout
 from raft_actors.network.names import check_group
-
-T = TypeVar("T")
 
 
 class Endpoint:
@@ -64,7 +62,7 @@ class Endpoint:
         return backend_of("Group.shutdown")
 
 
-def unpickled(kind: type[T], name: str, options: dict[str, Any], records: bool, *, is_store: bool) -> T:
+def unpickled[T](kind: type[T], name: str, options: dict[str, Any], records: bool, *, is_store: bool) -> T:
     """Returns a client's copy. It records if the original did: a run that lacks its rows would be misjudged.
 
     Only such a copy contacts other processes. It raises `IncompatibleVersion` instead of joining another version's run.

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.common.clock import TimeLimit
-
-T = TypeVar("T")
 
 
 class OutOfTime(Exception):
@@ -23,7 +21,7 @@ class CheckDeadline(TimeLimit):
         if self._now_s() >= self.at_s:  # `has_passed`, without a further call for each item
             raise OutOfTime
 
-    def watch(self, items: Iterable[T]) -> Iterator[T]:
+    def watch[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yields the items, and raises `OutOfTime` once the deadline has passed."""
         for item in items:
             self.check()

@@ -531,7 +531,7 @@ def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:
 def _found(row: Mapping[str, Any], key: str, value: Hashable, version: int) -> Found:
     try:
         new_bytes = bytes.fromhex(row[NEW_BYTES][key]) if row.get(NEW_BYTES) else b""
-    except (KeyError, TypeError, ValueError):  # the check needs no bytes, so damaged ones are left out
+    except KeyError, TypeError, ValueError:  # the check needs no bytes, so damaged ones are left out
         new_bytes = b""
     return Found(value=value, version=version, new_bytes=new_bytes)
 

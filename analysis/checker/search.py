@@ -373,7 +373,7 @@ def _search(calls: Sequence[Call], beginning: State, hints: _Hints, budget: _Bud
 
 # -- the passes -------------------------------------------------------------------------------------------------------
 
-_Pass: TypeAlias = Generator[int | Judgement, None, None]
+_Pass: TypeAlias = Generator[int | Judgement]
 """Yields before each step how many states it keeps, and at last its judgement."""
 
 

@@ -202,7 +202,7 @@ def _notes(axes: Axes, notes: Sequence[str]) -> None:
 def _names(table: pd.DataFrame, column: str) -> list[str]:
     """Names the first rows by their actor and their `column`, and then the rest."""
     first = table.head(NAMED_MAX)
-    names = list(map(actor_name, first["key"], first["class_name"], first[column]))
+    names = list(map(actor_name, first["key"], first["class_name"], first[column], strict=True))
     return [*names, _rest(len(table) - NAMED_MAX, column)] if len(table) > NAMED_MAX else names
 
 

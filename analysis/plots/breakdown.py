@@ -88,7 +88,7 @@ def plot_breakdown(
         title += f":\nthe baseline and the {len(slowest)} slowest of {len(tails):,} groups"
     height = 1.5 + 0.22 * len(table)
     axes = axes_for(ax, run, height=height) if isinstance(run, Run) else axes_for(ax, ops=ops, height=height)
-    labels = list(map(_label, table.to_dict("records"), largest_parts(table)))
+    labels = list(map(_label, table.to_dict("records"), largest_parts(table), strict=True))
     names = [fill(name, NAME_CHARACTERS, max_lines=3, placeholder="…") for name in table["group"].iloc[:: len(BANDS)]]
     bar_characters = LINE_CHARACTERS - NAME_CHARACTERS - max(map(len, labels), default=0)
     positions = np.arange(len(table))

@@ -348,7 +348,11 @@ def _with_fault_names(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
     """Returns the faults' costs with each fault's name, as the pictures have it, and its end."""
     faults = run.faults
     names = dict(
-        zip(faults["fault_id"], map(fault_name, faults["kind"], faults["target"], faults["params"]), strict=True)
+        zip(
+            faults["fault_id"],
+            map(fault_name, faults["kind"], faults["target"], faults["params"], strict=True),
+            strict=True,
+        )
     )
     ends = dict(zip(faults["fault_id"], faults["t_end"], strict=True))
     shown = costs.assign(

@@ -222,7 +222,7 @@ class _GapsOfKind:
 
     def at_least(self, length_ns: float) -> Iterator[Outage]:
         is_long = self._ends - self._begins >= length_ns
-        return map(Outage, self._begins[is_long].tolist(), self._ends[is_long].tolist())
+        return map(Outage, self._begins[is_long].tolist(), self._ends[is_long].tolist(), strict=True)
 
     def longest(self, start: int, until: int) -> _Gap:
         """Returns the gap of this period that was the longest by the period's end.

@@ -350,7 +350,7 @@ class _EventsByMember:
         self._rows: defaultdict[tuple[int, int | None], list[_Row]] = defaultdict(list)
         """By member and term. Under the term None are all of the member's events."""
         known = events.dropna(subset="member")
-        for row in map(_Row, *(known[name].tolist() for name in _Row._fields if name in known)):
+        for row in map(_Row, *(known[name].tolist() for name in _Row._fields if name in known), strict=True):
             for term in {None, row.term}:
                 self._rows[row.member, term].append(row)
 

@@ -161,7 +161,7 @@ def _writing_in(folder: str | Path) -> Iterator[None]:
         raise click.ClickException(f"Cannot write in {folder} ({error.strerror}). Give another --record-dir.") from None
 
 
-def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Generator[_FinishedSeed, None, None]:
+def _simulate_all(seeds: Sequence[_Seed], show: Callable[[str], None]) -> Generator[_FinishedSeed]:
     """Yields the seeds as they end. Closing the iterator stops the others."""
     show(f"simulating: 0 of {counted(len(seeds), 'run')} done")
     processes = min(len(seeds), cpu_count())

@@ -112,7 +112,7 @@ def _checked_settings(name: str, kind: str, settings: object) -> SettingsName:
     try:
         checked = SettingsName(name, NameKind[kind.upper()])
         check_settings(checked.kind, settings)  # type: ignore[arg-type]
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         raise ValueError(
             f"the value is not a valid set of settings for the kind {kind!r}: correct or remove the line"
         ) from None

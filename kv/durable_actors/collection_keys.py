@@ -121,7 +121,7 @@ class CollectionPlan:
         """Raises `ValueUnreadable`."""
         try:
             return CollectionPlan(**{name: value[stored] for name, stored in _PLAN_FIELDS.items() if stored in value})
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise damaged("collection") from None
 
 

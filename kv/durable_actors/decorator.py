@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, checked
@@ -49,17 +49,14 @@ from raft_actors.kv.errors import Conflict, UseAio
 if TYPE_CHECKING:
     from raft_actors.kv.types import AsyncQueue, Queue
 
-C = TypeVar("C", bound=type)
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 # -- the class --------------------------------------------------------------------------------------------------------
 
 
 @overload
-def durable(store: C) -> C: ...
+def durable[C: type](store: C) -> C: ...
 @overload
-def durable(
+def durable[C: type](
     store: str = ...,
     *,
     key: str | Callable[..., str] | None = ...,
@@ -187,7 +184,7 @@ def durable(
         keep_after_start_s=keep_after_start_s,
     )
 
-    def decorate(cls: C) -> C:
+    def decorate[C: type](cls: C) -> C:
         if not isinstance(cls, type):
             raise ConfigError("kv.durable decorates a class: write it below @ray.remote, directly above `class`")
         make_durable(cls, settings)
@@ -199,7 +196,7 @@ def durable(
 # -- decorators of a method -------------------------------------------------------------------------------------------
 
 
-def once(*, by: str) -> Callable[[F], F]:
+def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
     """Makes a method identify its calls by one of its arguments, instead of by Ray's task id.
 
     Use this if the caller can itself be restarted: a restarted caller repeats its call with a new task id, so the
@@ -235,7 +232,7 @@ def once(*, by: str) -> Callable[[F], F]:
     return mark
 
 
-def stale(method: F) -> F:
+def stale[F: Callable[..., Any]](method: F) -> F:
     """Marks a read-only method that answers from memory, without a request to the store.
 
     The method's result shows only committed changes, unless the class has `write_behind_s`. However, if another
@@ -252,7 +249,7 @@ def stale(method: F) -> F:
     return _mark(method, is_stale=True)
 
 
-def exclusive(method: F) -> F:
+def exclusive[F: Callable[..., Any]](method: F) -> F:
     """Marks an async method that runs alone from its beginning to its end, and so takes effect exactly once.
 
     While the method runs, new calls wait, and open calls are held at their `await`. No commit holds a part of the
@@ -269,7 +266,7 @@ def exclusive(method: F) -> F:
     return _mark(method, is_exclusive=True)
 
 
-def resumable(method: F) -> F:
+def resumable[F: Callable[..., Any]](method: F) -> F:
     """Marks a method that may start again after a crash, from its first line, on the saved attributes.
 
     Ray's retry of an unfinished call then runs the method, instead of raising `Interrupted`. A finished call never runs
@@ -310,7 +307,7 @@ def _require_no_generator(method: Callable[..., Any], mark: str) -> None:
         )
 
 
-def _mark(method: F, **marks: bool) -> F:
+def _mark[F: Callable[..., Any]](method: F, **marks: bool) -> F:
     _require_unmarked(method)
     setattr(method, MARKS, marks)
     return method

@@ -93,7 +93,7 @@ class ActorHead(NamedTuple):
                 changed_s = int(actor[-_TIME_DIGITS:], 16)
                 actor = NO_RAY_ACTOR
             return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s, changed_s)
-        except (AttributeError, TypeError, ValueError):
+        except AttributeError, TypeError, ValueError:
             raise damaged("head") from None
 
 

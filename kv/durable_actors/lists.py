@@ -24,13 +24,11 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
 from copy import deepcopy
-from typing import Any, Final, Self, SupportsIndex, TypeVar, final, overload
+from typing import Any, Final, Self, SupportsIndex, final, overload
 
 from raft_actors.common.checks import checked
 from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.errors import InvalidArgument
-
-T = TypeVar("T")
 
 ORDER: Final = "order"
 """The key of the entry that lists the items' numbers, as 8 bytes each."""
@@ -127,7 +125,7 @@ class ItemOrder:
 
 
 @final
-class List(MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
+class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     """A list or deque for a durable actor's long histories and buffers. Its items are saved one by one.
 
     A call pays for the items that it takes or adds, whatever the length of the list. Changes at either end take

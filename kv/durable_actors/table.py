@@ -11,13 +11,10 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar, final
+from typing import Any, Self, final
 
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @dataclass(slots=True)
@@ -39,7 +36,7 @@ class UnreadEntry:
 
 
 @final
-class Table(MutableMapping[K, V]):
+class Table[K, V](MutableMapping[K, V]):
     """A mapping for a durable actor's large collections. Its entries are saved one by one.
 
     A call pays for the entries that it takes or assigns, whatever the size of the table. Like a dict, a table keeps its

@@ -20,14 +20,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice
-from typing import Any, Final, Generic, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeAlias
 
 import msgpack
 
 # -- values -----------------------------------------------------------------------------------------------------------
-
-
-T = TypeVar("T")
 
 
 class ValueKind(IntEnum):
@@ -80,7 +77,7 @@ def int_in(data: bytes) -> int | None:
         return None
     try:
         number = msgpack.unpackb(data[1:])
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     return number if type(number) is int and number <= INT64_MAX else None
 
@@ -118,7 +115,7 @@ _set_data: Final = vars(Encoded)["data"].__set__
 
 
 @dataclass(frozen=True, slots=True)
-class Versioned(Generic[T]):
+class Versioned[T]:
     """A value and its version, which is the number of the write that stored the value.
 
     Versions only increase, and no two writes have the same version.

@@ -135,7 +135,7 @@ def decode_settings(kind: NameKind, data: object) -> dict[str, Any]:
     try:
         settings = msgpack.unpackb(data, use_list=False, max_map_len=3, max_array_len=2, max_ext_len=0)
         check_settings(kind, settings)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError, msgpack.UnpackException:
         raise COMMAND_MALFORMED.of() from None
     return dict(settings)
 

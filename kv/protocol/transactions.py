@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import COMMAND_MALFORMED
@@ -19,8 +19,6 @@ from raft_actors.kv.protocol.commands import Opcode, fields_of, require_count
 from raft_actors.kv.protocol.encoded import pack_many
 from raft_actors.kv.protocol.queues import Enqueue, decode_enqueue
 from raft_actors.kv.protocol.results import Added, Committed, malformed
-
-T = TypeVar("T")
 
 
 class PointQuery(NamedTuple):
@@ -34,7 +32,7 @@ class PointQuery(NamedTuple):
     """A commit without changes, whose conditions are evaluated at present."""
 
 
-class PointRead(NamedTuple, Generic[T]):
+class PointRead[T](NamedTuple):
     """What a `PointQuery` has found."""
 
     point: int

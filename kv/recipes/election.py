@@ -9,7 +9,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raft_actors.client.spans import Span
 from raft_actors.common.checks import checked
@@ -19,9 +19,6 @@ from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.results import Holder
 from raft_actors.kv.recipes.lock import AsyncLock, AsyncPermit, Lock, Permit
 from raft_actors.kv.recipes.subscription import Notifications
-
-T = TypeVar("T")
-L = TypeVar("L", bound=Lock | AsyncLock)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +31,7 @@ class Leader:
     """The leader's host, process and label."""
 
 
-class _Election(Generic[L]):
+class _Election[L: Lock | AsyncLock]:
     """Base class of `Election` and `AsyncElection`."""
 
     def __init__(self, lock: L) -> None:
@@ -74,7 +71,7 @@ class Election(_Election[Lock]):
     """
 
     @checked()
-    def run(self, function: Callable[[Permit], T]) -> T | None:
+    def run[T](self, function: Callable[[Permit], T]) -> T | None:
         """Waits until this process leads, calls `function(term)`, then steps down.
 
         Args:
@@ -116,7 +113,7 @@ class AsyncElection(_Election[AsyncLock]):
     """An `Election` for coroutines. If leadership is lost, the leader's work is cancelled and raises `LeaseEnded`."""
 
     @checked()
-    async def run(self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
+    async def run[T](self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
         """Like `Election.run`, for a coroutine function."""
         async with AsyncExitStack() as block:
             block.enter_context(self._span("run"))

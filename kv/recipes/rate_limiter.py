@@ -371,7 +371,7 @@ class _RateLimiter(NamedHandle):
         """Waits for the command's result. After a cancellation, the command stays in `taker.asking` to be inherited."""
         try:
             tokens_left = await waiting
-        except (OperationError, Late):
+        except OperationError, Late:
             taker.asking = None
             raise
         taker.asking = None

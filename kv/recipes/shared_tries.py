@@ -14,11 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raft_actors.kv.calls import Calls, Late, Waiter
-
-T = TypeVar("T")
 
 SHARED_S: Final = 0.1
 """Seconds that a caller waits for another's answer. After that it asks the store itself."""
@@ -31,7 +29,7 @@ _in_flight: Final[dict[tuple[Calls, str], _Round]] = {}
 """By client and lock: the round whose command awaits its answer."""
 
 
-async def try_together(waiter: Waiter, name: str, own_try: Callable[[], Awaitable[T | None]]) -> T | None:
+async def try_together[T](waiter: Waiter, name: str, own_try: Callable[[], Awaitable[T | None]]) -> T | None:
     """Returns the result of `own_try`, or None if another caller's command has decided."""
     key, our_round, is_answered = (waiter.calls, name), _Round(), False
     our_round.set_running_or_notify_cancel()  # a waiting coroutine cannot cancel it for the others

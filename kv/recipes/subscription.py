@@ -20,7 +20,7 @@ import contextlib
 import math
 import weakref
 from collections.abc import Callable
-from typing import Final, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 from raft_actors.client.operation import Request
 from raft_actors.client.shared_client import thread_guard
@@ -40,8 +40,6 @@ from raft_actors.kv.protocol.watch import WAIT_QUEUE, News
 from raft_actors.kv.recipes.lease import HeldLease
 from raft_actors.kv.recipes.watch_hub import CALL_S_MIN, Delivery, Item, WatchInbox, hub_of
 from raft_actors.network.names import shell_command
-
-T = TypeVar("T")
 
 
 class Subscription(Closing):
@@ -129,12 +127,12 @@ class Subscription(Closing):
         if not self._finalizer.alive:  # another thread closed it meanwhile
             self.inbox.leave()
 
-    async def call(self, request: Request[T]) -> T:
+    async def call[T](self, request: Request[T]) -> T:
         """Sends a request that must end by the deadline."""
         timeout_s = min(self._calls.timeout_s, min(self._deadline, self._answer_by).next_timeout_s)
         return await self._waiter.call(request, timeout_s)
 
-    async def try_call(self, request: Request[T]) -> T | None:
+    async def try_call[T](self, request: Request[T]) -> T | None:
         """Like `call`, but returns None in an outage. Raises `NoQuorum` after `silence_s` without an answer.
 
         The hub cannot notice that silence: a store may answer the hub's calls, and no reads.
@@ -243,7 +241,7 @@ class ReadSubscription(Subscription):
     """The subscription of a read, which never waits for a change. A healthy store answers each of its steps at once,
     so each step raises at the client's timeout, as any other request does."""
 
-    async def try_call(self, request: Request[T]) -> T:
+    async def try_call[T](self, request: Request[T]) -> T:
         return await self.call(request)
 
     async def until_fresh(self) -> list[News] | None:
@@ -301,7 +299,7 @@ class Notifications(Subscription):
         if await self.receive() is None:
             self._needs_refresh = True
 
-    async def wait_and_call(self, request: Callable[[], Request[T]]) -> T:
+    async def wait_and_call[T](self, request: Callable[[], Request[T]]) -> T:
         """Waits for a notification, and returns the result of a request that is sent after it."""
         while True:
             await self.wait()

@@ -18,7 +18,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from raft_actors.application import settings as application_settings
 from raft_actors.application.actor import ApplicationActor
@@ -52,8 +52,6 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.rejections import MachineStopped
-
-T = TypeVar("T")
 
 
 class KVServer(ApplicationActor):
@@ -120,7 +118,7 @@ class KVServer(ApplicationActor):
             return result
         raise self._no_result(answer)
 
-    async def _one_change(self, request: Request[T]) -> T:
+    async def _one_change[T](self, request: Request[T]) -> T:
         answer = await self._one_attempt(request)
         if isinstance(answer, SessionExpired):  # nothing happened, and the answer gave the index for a new session
             answer = await self._one_attempt(request)
@@ -129,7 +127,7 @@ class KVServer(ApplicationActor):
             return request.decode(result)
         raise self._no_result(answer)
 
-    async def _one_attempt(self, request: Request[T]) -> Answer:
+    async def _one_attempt[T](self, request: Request[T]) -> Answer:
         """Submits the command once, as its own batch, in the session that all direct callers of this server share."""
         session = self._session
         batch = session.new_batch([request.data])
@@ -196,7 +194,7 @@ class KVServer(ApplicationActor):
         try:
             decoded = application_settings.decode_settings(settings)
             limits = without_quota(decode_settings(decoded.machine))
-        except (ConfigError, Malformed, IncompatibleVersion):  # not a store of this version: they differ anyway
+        except ConfigError, Malformed, IncompatibleVersion:  # not a store of this version: they differ anyway
             return settings
         return application_settings.encode_settings(replace(decoded, machine=encode_settings(limits)))
 

@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", int, bytes)
 
 
-class Deadlines(Generic[K]):
+class Deadlines[K: (int, bytes)]:
     """One deadline for each key. Keys leave in the order of (deadline, key), however the index was built, so a restored
     replica behaves like the others."""
 

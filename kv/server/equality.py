@@ -49,7 +49,7 @@ class Comparer:
         try:
             found, expected = (decode_unchecked(Encoded(data), allow_pickle=False) for data in (stored, operand))
             return found == expected and _is_canonical(stored, found) and _is_canonical(operand, expected)
-        except (ValueUnreadable, OperationRejected):  # damaged, or not native
+        except ValueUnreadable, OperationRejected:  # damaged, or not native
             return False
         except RecursionError:  # nested far deeper than a native value
             return False

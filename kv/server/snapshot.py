@@ -174,7 +174,7 @@ def _read_blocks(reader: FieldReader, write_count: int, lease_ids: set[int], cou
         if len(fields) % 2:  # the reader may return fewer fields, and has stopped between a key and its record
             fields.append(reader.read(bytes))
         keys = fields[::2]
-        is_ascending = all(map(lt, [before, *keys], keys))  # compares each key with its predecessor
+        is_ascending = all(map(lt, [before, *keys], keys, strict=False))  # compares each key with its predecessor
         if not is_ascending:
             raise Malformed("the keys are not in order")
         block = _check_records(keys, fields[1::2], write_count)

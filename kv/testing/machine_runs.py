@@ -14,12 +14,10 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.application.machine import BatchMachine, create_machine
 from raft_actors.kv.testing.shifted_clock import shift_clock
-
-T = TypeVar("T")
 
 Answers: TypeAlias = dict[str, bytes | str]
 """By the description of a call: its result, or the class of the exception that a query raised."""
@@ -119,7 +117,7 @@ class _Run:
             answers[step] = self._call(step, _query, machine, query)
         return answers
 
-    def _call(self, step: str, function: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, step: str, function: Callable[..., T], *arguments: Any) -> T:
         """Notes the step, for the report of an exception."""
         self.step = step
         return function(*arguments)

@@ -13,9 +13,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
-
-V = TypeVar("V")
+from typing import Final
 
 BLOCK_KEYS_MAX: Final = 1024
 """A larger block is split in two. With any size from 256 to 4,096, a change takes 2 to 4 us at a million keys."""
@@ -88,7 +86,7 @@ class SortedKeys:
             yield from self._blocks[later]
 
 
-class Frozen(Generic[V]):
+class Frozen[V]:
     """Keys and their values at one moment, read in order while they keep changing. Copy on write, key by key.
 
     Freezing copies nothing, whatever the number of keys. From then on the live collection calls `before_change` before

@@ -93,7 +93,7 @@ def is_of_own_class(data: bytes) -> bool | None:
     settings for its machine. None if the settings cannot be read."""
     try:
         return not machine_settings(data)
-    except (ConfigError, Malformed):
+    except ConfigError, Malformed:
         return None
 
 

@@ -160,6 +160,6 @@ class SnapshotTransfer(SnapshotSender):
                 self._lookup = None
             try:
                 self._peer = lookup.result()
-            except (ValueError, RayError):
+            except ValueError, RayError:
                 return None
         return self._peer

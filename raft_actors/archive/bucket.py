@@ -9,9 +9,7 @@ instead of suspending, so `complete` can run a coroutine that uses a real bucket
 from __future__ import annotations
 
 from collections.abc import Coroutine, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final, NamedTuple, Protocol
 
 REQUESTS_AT_ONCE: Final = 32
 """A cloud bucket reads or deletes this many objects in the time of one request. A restore may read 10,000."""
@@ -63,7 +61,7 @@ class Bucket(Protocol):
         """Deletes these objects, in any order. A missing object is not an error."""
 
 
-def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that never suspends, and returns its result."""
     try:
         coroutine.send(None)

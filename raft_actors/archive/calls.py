@@ -10,13 +10,11 @@ import math
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.common.clock import TimeLimit
 from raft_actors.common.process import in_thread
 from raft_actors.errors import BucketUnreachable
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 60.0
 """The deadline of one call. It is long enough to transfer one part of a snapshot at 100 kB per second."""
@@ -33,11 +31,11 @@ class BucketCalls:
         self._total = TimeLimit(total_s)
         self._threads = threading.BoundedSemaphore(THREADS_MAX)
 
-    def run(self, call: Callable[[], T]) -> T:
+    def run[T](self, call: Callable[[], T]) -> T:
         """Returns the call's result. Raises its error, or `BucketUnreachable`."""
         return self.run_all([call])[0]
 
-    def run_all(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+    def run_all[T](self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Runs the calls concurrently, and returns their results in order."""
         timeout_s = min(self._timeout_s, self._total.left_s)
         if timeout_s <= 0:
@@ -49,7 +47,7 @@ class BucketCalls:
             raise self._no_answer(f"within {timeout_s:.3g} s")
         return [future.result() for future in futures]
 
-    def _begin(self, call: Callable[[], T]) -> Future[T]:
+    def _begin[T](self, call: Callable[[], T]) -> Future[T]:
         if not self._threads.acquire(blocking=False):
             raise self._no_answer(f"to {THREADS_MAX} earlier calls")
         try:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from obstore import open_writer
 from obstore.exceptions import AlreadyExistsError
@@ -28,7 +28,6 @@ from raft_actors.errors import BucketError, BucketForbidden, BucketUnreachable, 
 if TYPE_CHECKING:
     from obstore import GetResult, ObjectMeta
 
-T = TypeVar("T")
 
 RETRIES: Final = 3
 """Retries of a request after a broken connection or a busy server. The caller handles longer outages."""
@@ -214,7 +213,7 @@ class Cloud:
             f"{self._where} answers with a web page, not as a bucket: check the endpoint, and any proxy on the way"
         )
 
-    def _repeated(self, call: Callable[[], T]) -> T | _Failure:
+    def _repeated[T](self, call: Callable[[], T]) -> T | _Failure:
         """Retries a write or a delete whose connection broke, or that came too soon after the name's last change.
 
         obstore does not retry the first kind, because the request may have taken effect. Callers of a `Bucket` allow
@@ -229,13 +228,13 @@ class Cloud:
             result = _attempt(call)
         return result
 
-    def _request(self, action: str, call: Callable[[], T]) -> T:
+    def _request[T](self, action: str, call: Callable[[], T]) -> T:
         result = _attempt(call)
         if isinstance(result, _Failure):
             raise self._named(result, action)
         return result
 
-    def _unless_absent(self, name: str, read: Callable[[GetResult], T]) -> T | None:
+    def _unless_absent[T](self, name: str, read: Callable[[GetResult], T]) -> T | None:
         """Returns what `read` takes from the object, or None if the server confirms that the object does not exist."""
         result = _attempt(partial(self._store.get, name))
         if not isinstance(result, _Failure):
@@ -281,7 +280,7 @@ def _store(location: Location, timeout_s: float) -> S3Store | GCSStore | AzureSt
     )
 
 
-def _attempt(call: Callable[[], T]) -> T | _Failure:
+def _attempt[T](call: Callable[[], T]) -> T | _Failure:
     """Returns a failure instead of raising it, so that obstore's exception never becomes our error's `__context__`."""
     if os.getpid() != _first_process:  # obstore would hang here, and may make the parent hang too
         raise UnsupportedEnvironment(

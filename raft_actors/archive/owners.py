@@ -319,7 +319,7 @@ class OwnerWatch:
         probe = f"{PROBES}/clock"  # a fixed name, so that failed attempts leave at most one object
         try:
             await self._bucket.put(probe, b"")
-        except (BucketForbidden, BucketFull):  # a start that cannot write can still watch the heartbeat
+        except BucketForbidden, BucketFull:  # a start that cannot write can still watch the heartbeat
             return 0.0
         now_s = [item.modified_s for item in await self._bucket.list(PROBES) if item.name == probe]
         with suppress(BucketError):

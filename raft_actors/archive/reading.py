@@ -7,7 +7,7 @@ listing of the bucket, and read many objects concurrently. The *owner* is the gr
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import (
@@ -27,9 +27,6 @@ from raft_actors.archive.survey import Survey
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId
 
-N = TypeVar("N", bound=Name)
-T = TypeVar("T")
-
 OnProgress: TypeAlias = Callable[[int, int], None]
 """Called with the number of bytes read so far, and the total number of bytes."""
 
@@ -48,7 +45,7 @@ class _Fetcher:
         self._bucket, self._listing, self._on_progress, self._limits = bucket, listing, on_progress, limits
         self._read_bytes, self._total_bytes = 0, listing.size_bytes(names)
 
-    async def fetch(self, names: Sequence[N]) -> AsyncIterator[tuple[N, bytes | None]]:
+    async def fetch[N: Name](self, names: Sequence[N]) -> AsyncIterator[tuple[N, bytes | None]]:
         for batch in in_batches({name: self._listing.objects[name].size_bytes for name in names}, self._limits):
             contents = await self._bucket.get_many([str(name) for name in batch])
             self._read_bytes += self._listing.size_bytes(batch)
@@ -58,7 +55,7 @@ class _Fetcher:
                 yield found
 
 
-def in_batches(sizes_bytes: Mapping[N, int], limits: ArchiveLimits) -> Iterator[list[N]]:
+def in_batches[N: Name](sizes_bytes: Mapping[N, int], limits: ArchiveLimits) -> Iterator[list[N]]:
     """Splits objects into batches that are small enough to be read at once."""
     batch: list[N] = []
     batch_bytes = 0
@@ -128,7 +125,7 @@ class PointReader:
         async for name, data in self._fetcher.fetch(self._point.segments):
             yield await self._decoded(lambda name, data: log.extend(name, decode_segment(name, data)), name, data)
 
-    async def _decoded(self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
+    async def _decoded[N: Name, T](self, decode: Callable[[N, bytes | None], T], name: N, data: bytes | None) -> T:
         try:
             return decode(name, data)
         except BadObject as why:

@@ -28,7 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.formats import BadObject, Owner, Record, decode_record
@@ -59,8 +59,6 @@ from raft_actors.errors import (
     RecoveryRejected,
 )
 from raft_actors.network.names import archive_command, shell_command
-
-T = TypeVar("T")
 
 READS_MAX: Final = 5
 """The maximum attempts to read another store's archive, whose owner may delete the chosen restore point meanwhile."""
@@ -341,7 +339,7 @@ def _restore(found: Survey, name: str | None, why_not_local: str | None) -> Star
     )
 
 
-async def read_other_archive(bucket: Bucket, wanted: str | None, read: Callable[[StartPlan], Awaitable[T]]) -> T:
+async def read_other_archive[T](bucket: Bucket, wanted: str | None, read: Callable[[StartPlan], Awaitable[T]]) -> T:
     """Chooses a restore point of another store's archive, and returns the result of `read`. Writes nothing.
 
     That archive's owner may be running. If its clean-up deletes the restore point during `read`, a restore point is
@@ -502,7 +500,7 @@ class Starter:
             if found.generation is None and owner.generation.number > 1:
                 await confirm_snapshots(self._bucket, found.listing)
             plan = self._decide(found)
-        except (ArchiveRejected, RecoveryRejected):
+        except ArchiveRejected, RecoveryRejected:
             await ownership.release()
             raise
         record = self._record_after(found, await self._settings_after(found), continues=plan.continues)

@@ -24,5 +24,5 @@ def parse_time_us(text: str) -> int | None:
     """Parses a time in ISO 8601, or returns None. A time without a zone is in this machine's local time."""
     try:
         return (datetime.fromisoformat(text).astimezone(UTC) - _EPOCH) // _MICROSECOND
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None

@@ -241,7 +241,7 @@ class RayServers(Servers):
     def _handle_now(self, member_id: MemberId) -> Any:
         try:
             return find_actor(server_name(self._group, member_id))
-        except (RayError, HeadUnreachable):  # the cached handle may still work
+        except RayError, HeadUnreachable:  # the cached handle may still work
             server = self._servers.get(member_id)
             return None if server is None else server.handle
 

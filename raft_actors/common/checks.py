@@ -29,11 +29,9 @@ import os
 import re
 from collections.abc import Callable, Iterable
 from types import NoneType
-from typing import Any, Final, TypeAlias, TypeVar, cast, get_origin
+from typing import Any, Final, TypeAlias, cast, get_origin
 
 from raft_actors.errors import ConfigError, RaftActorsError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 Check: TypeAlias = Callable[[str, Any], Any]
 """Receives a parameter's name and its argument. Returns the value to use, or raises a `ValueError` that names it."""
@@ -142,7 +140,7 @@ SHARE: Final = number("a number from 0 to 1", lambda share: 0 <= share <= 1)
 # -- the decorator ----------------------------------------------------------------------------------------------------
 
 
-def checked(**checks: Check) -> Callable[[F], F]:
+def checked[F: Callable[..., Any]](**checks: Check) -> Callable[[F], F]:
     """Returns a decorator for a function, or for a dataclass. `checks` names those that the signature does not imply.
 
     A coroutine function raises when it is awaited, and any other function when it is called.
@@ -168,7 +166,7 @@ def checked(**checks: Check) -> Callable[[F], F]:
     return decorate
 
 
-def unchecked(function: F) -> F:
+def unchecked[F: Callable[..., Any]](function: F) -> F:
     """Returns the function that `checked` has wrapped, or else `function` itself."""
     return cast("F", getattr(function, "__wrapped__", function))
 

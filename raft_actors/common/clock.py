@@ -22,12 +22,10 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias
 
 from raft_actors.common.system import clock_that_counts_sleep
 from raft_actors.errors import UnsupportedEnvironment
-
-T = TypeVar("T")
 
 
 def monotonic_ms() -> int:
@@ -131,7 +129,7 @@ class Wakeup:
                 return
 
 
-class TimedQueue(Generic[T]):
+class TimedQueue[T]:
     """A first-in, first-out queue whose `put` never blocks. Thread-safe. Its user must bound its length."""
 
     def __init__(self) -> None:
@@ -233,11 +231,11 @@ class ClientRuntime:
         """Waits for the lock, and returns whether it was acquired. None: no limit."""
         return lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
-    def get(self, items: TimedQueue[T], timeout_s: float) -> T:
+    def get[T](self, items: TimedQueue[T], timeout_s: float) -> T:
         """Waits for an item. Raises `queue.Empty`."""
         return items.get(timeout_s)
 
-    def result(self, future: Future[T], timeout_s: float) -> T:
+    def result[T](self, future: Future[T], timeout_s: float) -> T:
         """Waits for the future's result. Raises `TimeoutError`, or the future's exception."""
         return future.result(timeout_s)
 

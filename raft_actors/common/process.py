@@ -19,11 +19,9 @@ import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import psutil
-
-T = TypeVar("T")
 
 SWITCH_INTERVAL_S: Final = 0.0001
 """How long a thread keeps the GIL while another waits. With Python's 5 ms, an answer would wait for a busy thread."""
@@ -58,14 +56,14 @@ def niceness() -> int:
         return 0
 
 
-def in_thread(name: str, call: Callable[[], T]) -> Future[T]:
+def in_thread[T](name: str, call: Callable[[], T]) -> Future[T]:
     """Runs `call` in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
     result: Future[T] = Future()
     threading.Thread(target=settle, args=(call, result), name=name, daemon=True).start()
     return result
 
 
-def settle(job: Callable[[], T], future: Future[T]) -> None:
+def settle[T](job: Callable[[], T], future: Future[T]) -> None:
     """Runs the job, and gives its result or exception to the future."""
     try:
         future.set_result(job())

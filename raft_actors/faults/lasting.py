@@ -16,13 +16,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.fault_log import Fault, FaultLog, played_length_s
 from raft_actors.faults.model.rules import Node, member_of_node
-
-Process = TypeVar("Process")
 
 SUBJECTS: Final = {"pause": "run", "slow": "run", "fail_disk": "disk", "fill_object_store": "store"}
 """The subject of each kind of lasting fault."""
@@ -36,7 +34,7 @@ def lasting_params(kind: str, for_s: float, only: str | None, arguments: Sequenc
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ActiveFault(Generic[Process]):
+class ActiveFault[Process]:
     """A lasting fault of one process. A fault of a whole member has two of these, which may end separately."""
 
     fault: Fault
@@ -44,7 +42,7 @@ class ActiveFault(Generic[Process]):
     until_ns: int
 
 
-class Returned(NamedTuple, Generic[Process]):
+class Returned[Process](NamedTuple):
     """A played fault that is active again, and that the injector has to inject for the `for_s` seconds that remain."""
 
     fault: Fault
@@ -56,7 +54,7 @@ class Returned(NamedTuple, Generic[Process]):
         return [self.fault.params[name] for name in ARGUMENT_NAMES.get(self.fault.kind, ())]
 
 
-class LastingFaults(Generic[Process]):
+class LastingFaults[Process]:
     """The faults in force of one group's processes. `Process` is whatever the injector needs to end a fault."""
 
     def __init__(self, log: FaultLog) -> None:

@@ -404,7 +404,7 @@ class ProcessFaults:
         try:
             async with asyncio.timeout(ASK_S):
                 return None if actor is None else await actor.status.remote()
-        except (RayError, TimeoutError):
+        except RayError, TimeoutError:
             return None
 
     async def _ask_process(self, node: Node) -> _Process:

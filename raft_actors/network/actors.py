@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache, lru_cache
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import ray
 import ray.util
@@ -50,8 +50,6 @@ from raft_actors.network.disconnecting import (
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of, shell_command
 from raft_actors.network.pending import Dropped, ignore_drop
-
-K = TypeVar("K")
 
 IN_NO_GROUP: Final = {"scheduling_strategy": "DEFAULT"}
 """Keeps an actor out of placement groups: the option for every actor without another scheduling strategy. Otherwise Ray
@@ -247,7 +245,7 @@ def find_actor(name: str) -> Any:
     reject_dead_connection()
     try:
         return ask_head(lambda: ray.get_actor(name, namespace=NAMESPACE))
-    except (ValueError, AssertionError):  # Ray asserts if the creator was killed before Ray had the class
+    except ValueError, AssertionError:  # Ray asserts if the creator was killed before Ray had the class
         return None
 
 
@@ -337,7 +335,7 @@ def begin(actor: Any, method: str, *arguments: Any) -> Any:
     with as many pending calls as Ray allows."""
     try:
         return getattr(actor, method).remote(*arguments)
-    except (RayError, AttributeError):
+    except RayError, AttributeError:
         return None
 
 
@@ -397,7 +395,7 @@ def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:
         return otherwise
 
 
-def answers_of(refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
+def answers_of[K](refs: Mapping[K, Any], timeout_s: float, otherwise: Any = None) -> dict[K, Any]:
     """Like `answer_of`, for concurrent calls that share one timeout."""
     ready = wait_for_all([ref for ref in refs.values() if ref is not None], timeout_s)
     return {key: answer_of(ref, ANSWERED_S, otherwise) if ref in ready else otherwise for key, ref in refs.items()}

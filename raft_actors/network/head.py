@@ -28,13 +28,11 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.common.process import in_thread
 from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
 from raft_actors.network.disconnecting import IN_USE
-
-T = TypeVar("T")
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -105,7 +103,7 @@ class Head:
             )
         return True
 
-    def begin(self, request: Callable[[], T]) -> Future[T] | None:
+    def begin[T](self, request: Callable[[], T]) -> Future[T] | None:
         """Runs the request in a thread; None if no slot is free within `POLL_S`."""
         if not self._slots.acquire(timeout=POLL_S):
             return None
@@ -118,7 +116,7 @@ class Head:
         return answer
 
     @IN_USE
-    def run(self, request: Callable[[], T]) -> T:
+    def run[T](self, request: Callable[[], T]) -> T:
         """Runs the request in this thread. Raises `UnsupportedEnvironment`."""
         self._require_connection()
         return request()
@@ -205,7 +203,7 @@ def slices(timeout_s: float) -> Iterator[float]:
             return
 
 
-def ask_head(request: Callable[[], T], *, once: bool = False) -> T:
+def ask_head[T](request: Callable[[], T], *, once: bool = False) -> T:
     """Returns the result of a call to Ray that may need its head. Raises what it raises, and `HeadUnreachable`.
 
     once: the request changes something, so it must not run twice. An abandoned request runs on when the head is back.

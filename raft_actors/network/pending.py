@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import Generic, TypeAlias, TypeVar
-
-T = TypeVar("T")
+from typing import TypeAlias
 
 
-class Waits(Generic[T]):
+class Waits[T]:
     """Calls each callback once: with its answer, or with None after `end_all`.
 
     Thread-safe without locks: each change to the table is atomic in the interpreter.

@@ -15,7 +15,7 @@ open until it ends.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 MEAN_SHARE: Final = 8
 DEVIATION_SHARE: Final = 4
@@ -93,10 +93,7 @@ class _Timed(Protocol):
     overdue_at_ms: int
 
 
-C = TypeVar("C", bound=_Timed)
-
-
-class Slots(Generic[C]):
+class Slots[C: _Timed]:
     """The open calls of one kind to one actor. Used by one thread at a time."""
 
     def __init__(self, *, open_max: int, pending_max: int, probe_ms: int) -> None:

@@ -31,11 +31,9 @@ from types import NoneType, UnionType
 from typing import (
     Any,
     Final,
-    Generic,
     NewType,
     NoReturn,
     TypeAlias,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -46,8 +44,6 @@ import msgpack
 from xxhash import xxh3_64_intdigest
 
 from raft_actors.errors import RequestRejected
-
-T = TypeVar("T")
 
 ID_BYTES: Final = 16
 """Length of every id that is drawn at random: clients, epochs, directories, clusters."""
@@ -111,7 +107,7 @@ def require_whole(data: bytes, start: int = 0) -> None:
         raise ValueError("msgpack that announces more than it holds, or nests too deeply") from failure
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Encodes and decodes one kind of message, `kind`, or one of a union of kinds."""
 
     def __init__(self, kind: Any, *, version: int) -> None:
@@ -367,9 +363,6 @@ def _reject_element(*_: object) -> NoReturn:
 # -- a state as a stream of fields ------------------------------------------------------------------------------------
 
 
-F = TypeVar("F", int, bytes, str)
-
-
 CHUNK_FIELDS: Final = 64
 """The most fields in one chunk. With one chunk per field, producing a snapshot would take three times as long."""
 LONG_BYTES: Final = 4_096
@@ -417,7 +410,7 @@ class FieldReader:
         """Where in the stream the present chunk begins."""
         self._unpacker = msgpack.Unpacker(max_array_len=0, max_map_len=0, max_ext_len=0)
 
-    def read(self, kind: type[F]) -> F:
+    def read[F: (int, bytes, str)](self, kind: type[F]) -> F:
         """Returns the next field. Raises `Malformed` if it has another type, or if the stream has ended."""
         value = self._next()
         if type(value) is not kind:

@@ -476,7 +476,7 @@ def _are_in_range(kind: type, values: Sequence[Any]) -> bool:
             struct.Struct(f"{len(values)}q").pack(*values)  # faster than `min` and `max`
         elif kind is str:
             "".join(values).encode()
-    except (struct.error, UnicodeEncodeError):
+    except struct.error, UnicodeEncodeError:
         return False
     return kind is not float or all(map(math.isfinite, values))
 

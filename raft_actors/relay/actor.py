@@ -48,7 +48,7 @@ class Relay:
         """Forwards calls to this server until it is idle or fails. Returns at once if it already has a forwarder."""
         try:
             address = await asyncio.wait_for(server.client_address.remote(), REPLY_S_MAX)
-        except (RayError, TimeoutError):  # its clients ask again
+        except RayError, TimeoutError:  # its clients ask again
             return
         if not address or address in self._addresses:
             return

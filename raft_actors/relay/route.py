@@ -210,7 +210,7 @@ class RelayRoute:
         self._link, self._ping, self._answered_s = None, None, -math.inf
         try:
             self._link = ServerLink(relay_address(server_address))
-        except (OSError, RuntimeError):  # RuntimeError: this process has no thread left
+        except OSError, RuntimeError:  # RuntimeError: this process has no thread left
             if self._now_s() >= self._request_at_s:
                 self._request_at_s = self._now_s() + self._backoff.next_pause()
                 on_missing()

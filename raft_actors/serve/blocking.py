@@ -11,12 +11,10 @@ import functools
 import os
 import threading
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](call: Coroutine[Any, Any, T]) -> T:
     """Returns the coroutine's result. Ctrl-C cancels it."""
     future = asyncio.run_coroutine_threadsafe(call, _loop(os.getpid()))
     try:

@@ -44,7 +44,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
 from raft_actors.common.failures import Failures
@@ -58,8 +58,6 @@ from raft_actors.serve.shortage import Shortage
 from raft_actors.serve.task_records import TaskRecord, describe, task_keys, text_of
 from raft_actors.serve.tasks import add_tasks, new_record, new_task_id
 
-T = TypeVar("T")
-
 LOG: Final = logging.getLogger("raft_actors.serve")
 
 POLL_S: Final = 1.0
@@ -68,7 +66,7 @@ PAUSE_S: Final = (0.05, 5.0)
 """The first and the longest pause before a rejected call is made again."""
 
 
-async def with_retries(failures: Failures, activity: str, call: Callable[[], Awaitable[T]]) -> T:
+async def with_retries[T](failures: Failures, activity: str, call: Callable[[], Awaitable[T]]) -> T:
     """Repeats the call, with backoff, until it succeeds or raises an error that is not retryable."""
     backoff = Backoff(*PAUSE_S)
     while True:
@@ -403,5 +401,5 @@ class ClaimedTask:
         self._version = 0
         return self._record
 
-    async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retrying[T](self, call: Callable[[], Awaitable[T]]) -> T:
         return await with_retries(self._context.failures, "a claimed task waits for the store", call)

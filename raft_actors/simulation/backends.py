@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from raft_actors.backends import Precedence, ProvidedBackend, StoreBackend, install, installed_backends, uninstall
 from raft_actors.client.shared_client import thread_guard
 from raft_actors.network.names import SIMULATED
 from raft_actors.simulation.threads import real_store_rejected, reject_real_client, this_thread
-
-T = TypeVar("T")
 
 
 class _InTasks(ProvidedBackend):
@@ -31,7 +29,7 @@ class _InTasks(ProvidedBackend):
         if call not in _SIMULATED_CALLS:
             _reject(call, "in a task, only connect, start and shutdown mean the simulated store")
 
-    def connect(self, kind: Callable[..., T], name: str, *_: Any, label: object, **options: Any) -> T:  # type: ignore[override]
+    def connect[T](self, kind: Callable[..., T], name: str, *_: Any, label: object, **options: Any) -> T:  # type: ignore[override]
         this_thread.task.use_store(name)
         return this_thread.task.connect(kind, **options)  # type: ignore[no-any-return]  # with the task's label
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from raft_actors.client.route import Servers
 from raft_actors.common.clock import ClientRuntime, Step, TimedQueue, Worker
@@ -21,8 +21,6 @@ from raft_actors.simulation.tasks.process import TaskProcess
 from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
 from raft_actors.simulation.virtual_time import Caller
 from raft_actors.simulation.world import World
-
-T = TypeVar("T")
 
 PAUSE_US_MIN: Final = 100
 """The shortest pause of a worker that is not woken. Without it, one that polls the clock would stop the clock."""
@@ -86,11 +84,11 @@ class SimulatedRuntime(ClientRuntime):
         self.wait_until(lambda: not lock.locked(), timeout_s)
         return lock.acquire(blocking=False)
 
-    def get(self, items: TimedQueue[T], timeout_s: float) -> T:
+    def get[T](self, items: TimedQueue[T], timeout_s: float) -> T:
         self.wait_until(lambda: not items.empty(), timeout_s)
         return items.get(0)
 
-    def result(self, future: Future[T], timeout_s: float) -> T:
+    def result[T](self, future: Future[T], timeout_s: float) -> T:
         self.wait_until(future.done, timeout_s)
         return future.result(0)
 

@@ -222,7 +222,7 @@ class ServerLink:
         except NotSent:
             self._can_exchange = False  # the server has exited, or accepts no more connections
             raise
-        except (LinkEnded, Malformed):
+        except LinkEnded, Malformed:
             self._can_exchange = False
             return None
         if frame is None or frame.kind is not IpcKind.ANSWER:
@@ -268,7 +268,7 @@ class ServerLink:
             while data := self._socket.recv(READ_BYTES):
                 for frame in reader.feed(data):
                     self._end_call(frame)
-        except (OSError, Malformed):
+        except OSError, Malformed:
             pass  # the connection is unusable, whatever the cause
         finally:
             self._end()

@@ -166,7 +166,7 @@ class LastSegment:
             self._free_deleted_segment()
             self._known_files.recreate_directory(name, b"".join(self.written))
             self.continue_in(self._directory.open(name, READ_WRITE))
-        except (FileNotFoundError, FileExistsError):
+        except FileNotFoundError, FileExistsError:
             pass  # the other program is still deleting or moving
         except (OSError, StorageError) as rejection:
             if is_full(rejection):

@@ -10,11 +10,9 @@ import errno
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.storage.files import Files
-
-T = TypeVar("T")
 
 RESERVE_BYTES_MAX: Final = 32 * 1024 * 1024
 RESERVE_DIVISOR: Final = 16
@@ -68,7 +66,7 @@ class Reserve:
             self.held_bytes = size_bytes
             return True
 
-    def retry_if_full(self, write: Callable[[], T], size_bytes: int) -> T:
+    def retry_if_full[T](self, write: Callable[[], T], size_bytes: int) -> T:
         """Calls `write`. While it finds the disk full, frees `size_bytes` of the reserve and calls it again.
 
         `write` must be safe to repeat, so it must not sync: after a failed sync, the next one reports success although

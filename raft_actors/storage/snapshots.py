@@ -544,6 +544,6 @@ def is_complete(directory: DataDirectory, name: SnapshotName) -> bool:
     try:
         with closing(SnapshotReader(directory, name)) as reader:
             reader.check_size()
-    except (StorageError, OSError):
+    except StorageError, OSError:
         return False
     return True

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import ray
 
@@ -34,8 +34,6 @@ from tests.campaigns.churn.load import Load
 from tests.campaigns.churn.verdict import MEMBERS, findings, longest_pause_s, why_not_whole
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import eventually
-
-T = TypeVar("T")
 
 ADDRESSES: Final = {rack: f"127.0.0.{number}" for number, rack in enumerate("abcd", start=2)}
 RACKS: Final = {address: rack for rack, address in ADDRESSES.items()}
@@ -178,7 +176,7 @@ def _flip_a_bit(file: Path) -> None:
         opened.write(bytes([byte ^ 1]))
 
 
-def _wait(condition: Callable[[], T]) -> T:
+def _wait[T](condition: Callable[[], T]) -> T:
     """Polls seldom, because the wait is long, and each look asks every member."""
 
     def after_a_pause() -> T:

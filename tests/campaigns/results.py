@@ -121,7 +121,7 @@ def commit() -> str:
     try:
         short = _git("rev-parse", "--short", "HEAD")
         changed = _git("status", "--porcelain", "--", ".", ":!docs/results")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return f"{short}+changes" if changed else short
 

@@ -84,7 +84,7 @@ def load_or_start(
         earlier = RunState(**{**found, "counters": Counter(found["counters"])})
     except FileNotFoundError:
         return fresh, ""
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return fresh, "the run before left a state that cannot be read: starting again"
     changed = [
         name

@@ -84,7 +84,7 @@ class Worker:
         unit = self.unit
         try:
             answer = self.connection.recv() if self.connection.poll() else None
-        except (EOFError, OSError):
+        except EOFError, OSError:
             answer = None
         if answer is None:
             return self._bury(unit)

@@ -141,7 +141,8 @@ def _classes_of(module: ModuleType) -> list[type]:
 def _definitions_replaced(definitions: Iterable[tuple[Any, dict[str, object]]]) -> Iterator[str]:
     for owner, before in definitions:
         now = vars(owner)
-        if all(map(operator.is_, map(now.get, before), before.values())):  # as nearly always; quicker than the loop
+        # This nearly always holds, and is quicker than the loop.
+        if all(map(operator.is_, map(now.get, before), before.values(), strict=True)):
             continue
         for name, value in before.items():
             if now.get(name) is not value and (callable(value) or name.isupper()):

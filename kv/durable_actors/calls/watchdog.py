@@ -23,21 +23,19 @@ import time
 import weakref
 from collections.abc import Hashable, Iterable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
-K = TypeVar("K", bound=Hashable)
-
 LONG_S: Final = 10.0
 """Seconds after which a call or its background work is worth a warning."""
 CHECK_EVERY_S: Final = 0.5
 
 
-class _Stopwatches(Generic[K]):
+class _Stopwatches[K: Hashable]:
     """Measures for how long each key has been present without a break."""
 
     def __init__(self) -> None:

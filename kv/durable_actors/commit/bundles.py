@@ -129,7 +129,7 @@ def _decode(data: bytes) -> _Contents:
     try:
         raw = decompressor.decompress(data, RAW_BYTES_MAX + 1)
         contents = msgpack.unpackb(raw, unicode_errors="surrogatepass")
-    except (TypeError, ValueError, zlib.error):
+    except TypeError, ValueError, zlib.error:
         raise damaged("bundles") from None
     is_whole = decompressor.eof and not decompressor.unused_data and len(raw) <= RAW_BYTES_MAX
     if not is_whole or type(contents) is not dict or not contents:

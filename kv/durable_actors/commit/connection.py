@@ -8,14 +8,12 @@ A durable actor has a `StoreConnection` of its own, and sends each request separ
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.layout import ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.types import Encoded, Versioned
-
-T = TypeVar("T")
 
 
 class CommitGroup(Protocol):
@@ -48,6 +46,6 @@ class StoreConnection:
         an actor takes its head key before it reads. Raises the errors of a read."""
         return None
 
-    def making_space(self, commit: Callable[[], T]) -> T:
+    def making_space[T](self, commit: Callable[[], T]) -> T:
         """Calls `commit`. If that raises `StoreFull`, a subclass may free space and call it again."""
         return commit()

@@ -48,7 +48,7 @@ class LargeCalls:
         self._hashes: set[bytes] = set()
         try:
             self.apply({path: stored[path] for path in sorted(stored) if path.startswith(LARGE_CALLS)})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise damaged("records") from None
 
     def __contains__(self, call_id: str) -> bool:

@@ -116,7 +116,7 @@ def _names_in(stored: bytes, key_bytes_max: int) -> Iterator[str]:
             if count > LIST_KEYS_MAX or len(text) > name_bytes_max:
                 break
         is_whole = decompressor.eof and text == b"]" and count <= LIST_KEYS_MAX
-    except (TypeError, ValueError, zlib.error):
+    except TypeError, ValueError, zlib.error:
         is_whole = False
     if not is_whole:
         raise damaged("staged change")
@@ -274,5 +274,5 @@ def _write_batch(current: CurrentInstance, batch: Changes, outage: OutageWait) -
             return
         except OUTAGES as failure:
             outage.pause(failure)
-        except (HeadChanged, RaftActorsError):
+        except HeadChanged, RaftActorsError:
             raise HeadChanged(is_in_doubt=True) from None

@@ -22,7 +22,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextvars import Context
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -30,7 +30,6 @@ from raft_actors.kv.durable_actors.state.objects.parts import reachable
 from raft_actors.kv.durable_actors.state.warnings.differences import decides_its_pickle
 from raft_actors.kv.durable_actors.store import attributes_of
 
-T = TypeVar("T")
 Task: TypeAlias = asyncio.Task[object]
 
 FIRST_CHECK_S: Final = 0.002
@@ -77,7 +76,7 @@ class LockWaits:
             if issubclass(type(inner), asyncio.Lock):  # `isinstance` would run the code of a lazy proxy
                 self._was_held_at_start[inner] = inner.locked()
 
-    async def watch(self, task: asyncio.Task[T]) -> T:
+    async def watch[T](self, task: asyncio.Task[T]) -> T:
         """Returns the task's result. Checks for a deadlock meanwhile, unless no other code of the object can hold a
         lock."""
         if any(self._was_held_at_start.values()) or self._stopped_coroutines():

@@ -75,7 +75,7 @@ def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Argumen
         return arguments
     try:
         copied: Arguments = _copy_containers(arguments, {})
-    except (_MayChange, RecursionError):
+    except _MayChange, RecursionError:
         if not may_pickle:
             return None
         copied = pickled_copy(arguments, _SmallFile)

@@ -11,11 +11,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from raft_actors.common.process import settle
-
-T = TypeVar("T")
 
 IDLE_S: Final = 2.0
 """Seconds without a job after which a thread ends."""
@@ -69,7 +67,7 @@ class WorkerPool:
             self._may_linger = False
             self._changed.notify_all()
 
-    def submit(self, job: Callable[[], T]) -> Future[T]:
+    def submit[T](self, job: Callable[[], T]) -> Future[T]:
         """Runs the job in a thread of the pool. Raises `RuntimeError` if the process can start no thread, and the job
         then never runs."""
         future: Future[T] = Future()

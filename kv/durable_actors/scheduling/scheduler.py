@@ -32,15 +32,13 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.call_states import CallStage
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
-
-T = TypeVar("T")
 
 
 class StepObserver(Protocol):
@@ -278,7 +276,7 @@ class Scheduler:
 
     # -- coroutines ---------------------------------------------------------------------------------------------------
 
-    async def run_body(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_body[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs the body of an async method. The caller has begun the first step, and so has the mutex. When the body
         ends, the caller has the mutex again, and can run the call's last dirty check."""
         task = asyncio.current_task()
@@ -298,7 +296,7 @@ class Scheduler:
                     self._cancelled.remove(call)
             del task  # the task will hold the body's exception, whose traceback holds this frame
 
-    async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
+    async def run_task[T](self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
         """Runs a coroutine that does not have the mutex yet, such as that of a new task, step by step."""
         name = getattr(coroutine, "__qualname__", "a task")
         # With asyncio's eager task factory, a task begins inside its parent's step. Let that step end first.
@@ -312,7 +310,7 @@ class Scheduler:
             self.end_step()
 
     @types.coroutine
-    def _steps(
+    def _steps[T](
         self, coroutine: Coroutine[Any, Any, T], name: str, *, is_foreign: bool = False
     ) -> Generator[Any, None, T]:
         """Does what `await coroutine` does, and gives the mutex up while the coroutine is suspended."""

@@ -158,7 +158,7 @@ class Loader:
                 state = self._read(self._take(admission))
                 self.current.compare()  # `_read` scans page by page, so a successor's write could have mixed two states
                 return state
-            except (HeadChanged, GenerationChanged):  # another writer came between, or a restore interrupted a scan
+            except HeadChanged, GenerationChanged:  # another writer came between, or a restore interrupted a scan
                 continue
 
     def take_if_empty(self) -> StoredState | None:

@@ -28,7 +28,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.kv import register_types
 from raft_actors.kv.durable_actors.commit.bundles import VALUE_LIMIT_BYTES_MIN, Bundles
@@ -63,9 +63,6 @@ from raft_actors.kv.durable_actors.store import (
     value_bytes_max,
 )
 from raft_actors.kv.errors import StoreFull, TypeMismatch
-
-T = TypeVar("T")
-
 
 _ROLL_BACK: Final = (
     "this actor had already replaced the earlier one, but the saved state and its version are unchanged: create the "
@@ -325,7 +322,7 @@ class ObjectBuilder:
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
-    async def _run_store_job(self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
+    async def _run_store_job[T](self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
         """Runs a job that blocks on the store, and returns its result. If the caller's thread must not block, as on an
         event loop, the job runs in the background thread. `waits`: whether to retry the job through any outage."""
         if waiter.may_call_store:
@@ -340,7 +337,7 @@ class ObjectBuilder:
             del future  # it may hold an exception, whose traceback holds this frame
         return result
 
-    def _retrying(self, job: Callable[[], T], *, waits: bool) -> T:
+    def _retrying[T](self, job: Callable[[], T], *, waits: bool) -> T:
         """Runs the job. In an outage of the store, retries the job if `waits`, and otherwise raises."""
         outage = OutageWait(self._settings.store)
         with self._store_lock:

@@ -49,7 +49,7 @@ class MarkerFiles:
         try:
             with self._changing(directory.COPY):
                 before = directory.exchange_archive_path(self._path, uri)
-        except (OSError, StorageError):  # a full disk must not stop a member over a warning
+        except OSError, StorageError:  # a full disk must not stop a member over a warning
             return None
         return before if uri is None else None
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
@@ -46,9 +46,6 @@ from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 NOT_PERSISTENT: Final = (
     "{0.node.address}:{0.group_path} is lost when its {0.ephemeral_scope} stops, unlike the members' present disks; "
     "mount a volume there, or start the store with a storage_path"
@@ -78,7 +75,7 @@ class MemberRow:
         return {name.rstrip("_"): value for name, value in asdict(self).items()}  # `is` is a Python keyword
 
 
-def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
+def _within_timeout[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Checks a method's arguments, and makes it respect its `timeout_s` even if Ray's head node does not answer."""
     default_s = inspect.signature(method).parameters["timeout_s"].default
 
@@ -457,7 +454,7 @@ class Members:
             wait_for_successor(self._leader, view, None, deadline)  # without one, the removal would begin an outage
             try:
                 self.move_leader(timeout_s=TRANSFER_TIMEOUT_S)
-            except (TransferFailed, NoLeader):
+            except TransferFailed, NoLeader:
                 return  # the leader will remove itself, or reject the removal because it is the last voter
 
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:

@@ -552,7 +552,7 @@ class Reconciler:
         existing = next((each for each in found if each.member_id == member_id), None)
         try:
             is_free = existing is None or existing.empty or self._quarantine(node, existing, descriptions)
-        except (RayError, OSError):  # for example, the disk has become read-only: try another node next time
+        except RayError, OSError:  # for example, the disk has become read-only: try another node next time
             self._failures_by_node[node.node_id] += 1
             raise
         if is_free:

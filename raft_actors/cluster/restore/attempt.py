@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.config import MIB
 from raft_actors.errors import BucketUnreachable
-
-T = TypeVar("T")
 
 POLL_S: Final = 1.0
 REPEAT_S: Final = 60.0
@@ -38,7 +36,7 @@ class RestoreAttempt:
         """Sleeps between two polls. Returns False, at once, if the attempt is abandoned."""
         return not self.abandoned.wait(POLL_S)
 
-    def with_retries(self, step: Callable[[], T]) -> T:
+    def with_retries[T](self, step: Callable[[], T]) -> T:
         """Runs `step`. While the bucket is unreachable, retries for up to `REPEAT_S`, and then raises the failure."""
         until_s = math.inf  # the first failure sets this deadline
         while True:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TypeVar
 
 from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.owners import has_owners
@@ -21,8 +20,6 @@ from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.probing import name_of
 from raft_actors.cluster.settings.options import NEWEST, GroupOptions
 from raft_actors.errors import BucketForbidden
-
-T = TypeVar("T")
 
 
 class OtherArchive:
@@ -44,7 +41,7 @@ class OtherArchive:
                 return itself
         return below
 
-    def read(self, here: RayNode, use: Callable[[StartPlan], T]) -> T:
+    def read[T](self, here: RayNode, use: Callable[[StartPlan], T]) -> T:
         """Chooses the restore point, and returns what `use` makes of it. Errors name the node `here`.
 
         `use` may be called more than once: after an outage, or if the archive's owner deletes the point meanwhile.

@@ -10,7 +10,7 @@ import queue
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.application.settings import is_of_own_class
 from raft_actors.archive.bucket import complete
@@ -25,8 +25,6 @@ from raft_actors.storage.backups import header_of
 from raft_actors.storage.inspection import inspect_directory, peek_identity, read_settings
 from raft_actors.storage.restoring import RestoreSource, RestoreTarget
 from raft_actors.storage.wal import FileStorage
-
-T = TypeVar("T")
 
 LOCK_WAIT_S: Final = 15.0
 """Seconds to wait for an exiting process to release its lock on a data directory."""
@@ -98,7 +96,7 @@ def _check_settings(options: GroupOptions, target: RestoreTarget) -> None:
     """Raises unless the group's code can continue the directory's data. Also raises the errors of opening it."""
     try:
         settings = read_settings(target.path, group=target.group, member_id=target.member_id)
-    except (RaftActorsError, OSError):  # the newest snapshot may be damaged, and the log has the settings too
+    except RaftActorsError, OSError:  # the newest snapshot may be damaged, and the log has the settings too
         settings = inspect_directory(target.path, group=target.group, member_id=target.member_id).settings
     if settings is not None:
         if why := other_machine(options, is_of_own_class(settings), RECOVER_CALL):
@@ -110,7 +108,7 @@ def _slots(count: int) -> list[MemberId]:
     return [MemberId(number) for number in range(count)]
 
 
-def _blocking(items: AsyncIterator[T]) -> Iterator[T]:
+def _blocking[T](items: AsyncIterator[T]) -> Iterator[T]:
     """Turns an async iterator that never suspends, such as one that reads a real bucket, into an ordinary iterator."""
 
     async def take() -> T | None:

@@ -24,7 +24,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import cloudpickle
 import ray
@@ -37,8 +37,6 @@ from raft_actors.network import ray_internals
 from raft_actors.network.actors import inherited_environment
 from raft_actors.network.head import check_head, note_change
 from raft_actors.network.names import NAMESPACE
-
-T = TypeVar("T")
 
 PROGRAM: Final = f"import sys; sys.path += sys.argv[1:]; from {__name__} import main; main()"
 """The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
@@ -59,7 +57,7 @@ def environment_advice() -> str:
     )
 
 
-def call_outside_job(
+def call_outside_job[T](
     call: Callable[[Deadline, Callable[[str], None]], T],
     deadline: Deadline,
     *,

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from random import Random
-from typing import Final, Generic, TypeAlias, TypeVar, Unpack
+from typing import Final, TypeAlias, Unpack
 
 from raft_actors.common.checks import SHARE, checked
 from raft_actors.faults.model.networks import NETWORK, RoundTripsMs, network_rules
@@ -48,9 +48,6 @@ from raft_actors.faults.model.rules import (
     check_range,
     check_rule,
 )
-
-Added = TypeVar("Added")
-RandomRule = TypeVar("RandomRule", Drop, Reorder, Duplicate)
 
 RuleCounts: TypeAlias = Mapping[str, tuple[int, int]]
 
@@ -115,7 +112,7 @@ class _Link:
     """None if no rule matches."""
 
 
-class RuleBuilder(Generic[Added]):
+class RuleBuilder[Added]:
     """The methods that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
 
     Faults combine: chances are independent, delays add up, and cuts unite. A new rule replaces only an earlier rule of
@@ -530,7 +527,9 @@ def _draw_deliveries(rules: _LinkRules, counts: _LinkCounts, rng: Random) -> Fau
     return FaultEffect(tuple(delays), held_until_healed=bool(rules.holds))
 
 
-def _first_hit(rules: Sequence[tuple[RandomRule, _Tally]], rng: Random) -> RandomRule | None:
+def _first_hit[RandomRule: (Drop, Reorder, Duplicate)](
+    rules: Sequence[tuple[RandomRule, _Tally]], rng: Random
+) -> RandomRule | None:
     """Draws for each rule in turn, and returns the first that hits."""
     for rule, tally in rules:
         is_hit = rng.random() < rule.probability

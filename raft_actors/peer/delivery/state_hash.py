@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import RoleChanged
@@ -38,8 +38,6 @@ from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role
 from raft_actors.protocol.application_messages import DIVERGED, Applied, ClusterId, HashPoint, Provenance
 from raft_actors.protocol.codec import Codec
 from raft_actors.protocol.rejections import InDoubt
-
-T = TypeVar("T")
 
 KEPT_MAX: Final = 64
 """Most hash points kept without agreement, and most indexes compared at a time; the oldest are dropped."""
@@ -161,7 +159,7 @@ class HashComparison:
         return self.disputed_index is not None
 
 
-def _forget_oldest(by_index: dict[LogIndex, T]) -> None:
+def _forget_oldest[T](by_index: dict[LogIndex, T]) -> None:
     while len(by_index) > KEPT_MAX:
         del by_index[min(by_index)]
 

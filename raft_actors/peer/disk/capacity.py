@@ -177,7 +177,7 @@ class Capacity:
             disk = self.disk = _budget(usage, log_bytes - usage.log_bytes + unwritten, grown + unwritten)
             # The disk is the tighter limit if its pressure is higher, or is equal with less space for growth.
             is_disk = (disk.pressure, -disk.for_growth) > (pressure, -free_bytes[_ORDINARY])
-            free_bytes = list(map(min, free_bytes, (disk.for_growth, disk.for_exempt, disk.for_entries)))
+            free_bytes = list(map(min, free_bytes, (disk.for_growth, disk.for_exempt, disk.for_entries), strict=True))
             # A member that has declined an entry is FULL until that entry would fit.
             pressure = Pressure.FULL if declined > max(0, free_bytes[_URGENT]) else max(pressure, disk.pressure)
         self.pressure, self.free_space = pressure, None

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raft_actors.common.clock import Clock
 from raft_actors.config import RaftConfig
@@ -19,8 +19,6 @@ from raft_actors.simulation.disks import DiskSyncs
 from raft_actors.simulation.durations import Durations, draw_us
 from raft_actors.simulation.observer import ObservedCall, Observer
 from raft_actors.simulation.timeline import EventTimeline, MemberClock, SimulatedProcess
-
-T = TypeVar("T")
 
 
 class BaseMember(ABC):
@@ -120,15 +118,15 @@ class Surroundings(ABC):
     def core_settings(self) -> CoreSettings:
         return self.config.core()
 
-    def encoded(self, encode: Callable[[T], bytes], message: T) -> Any:
+    def encoded[T](self, encode: Callable[[T], bytes], message: T) -> Any:
         """Returns a message between peers in the form in which it travels."""
         return encode(message)
 
-    def decoded(self, decode: Callable[[bytes], T], content: Any) -> T:
+    def decoded[T](self, decode: Callable[[bytes], T], content: Any) -> T:
         """The inverse of `encoded`."""
         return decode(content)
 
-    def carried(self, codec: Codec[T], message: T) -> T:
+    def carried[T](self, codec: Codec[T], message: T) -> T:
         """Returns the message as the other end of the socket between a peer and its server reads it."""
         return codec.decode(codec.encode(message))
 

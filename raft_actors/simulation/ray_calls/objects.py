@@ -153,7 +153,7 @@ def failure(name: str, error: BaseException, *, in_constructor: bool = False) ->
         error = exceptions.TaskCancelledError()
     try:
         parcel = Parcel(error.cause if isinstance(error, exceptions.RayTaskError) else error)
-    except (TypeError, pickle.PicklingError):
+    except TypeError, pickle.PicklingError:
         parcel = Parcel(exceptions.RayError(text))
 
     def make() -> Any:

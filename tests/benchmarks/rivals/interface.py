@@ -12,9 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 END_TIMEOUT_S: Final = 10.0
 START_TIMEOUT_S: Final = 30.0
@@ -66,7 +64,7 @@ def servers(commands: Sequence[Sequence[str]], log: Path) -> Iterator[None]:
                     server.wait()
 
 
-def until_up(attempt: Callable[[], T], directory: Path) -> T:
+def until_up[T](attempt: Callable[[], T], directory: Path) -> T:
     """Repeats the attempt until a new server answers. The error shows the end of the file `log` in `directory`."""
     until_s = time.monotonic() + START_TIMEOUT_S
     while True:

@@ -9,14 +9,12 @@ from __future__ import annotations
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.core.messages import Message
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Part, Rule
 from raft_actors.peer.environment import METHODS
-
-T = TypeVar("T")
 
 LEADER_S: Final = 5.0
 """The time limit for an election. The labs poll ten times, half a second apart."""
@@ -203,7 +201,7 @@ class Lab(ABC):
 
     # -- what follows -------------------------------------------------------------------------------------------------
 
-    def until(self, look: Callable[[], T], within_s: float, what: str) -> T:
+    def until[T](self, look: Callable[[], T], within_s: float, what: str) -> T:
         """Polls until the result is true, and returns it. Fails after `within_s`."""
         deadline_s = self.now_s() + within_s
         while not (found := look()):

@@ -93,7 +93,7 @@ class RayLab(Lab):
             return None
         try:
             state: tuple[int, bool] = ray.get(self._peer(member).get_state.remote(), timeout=ANSWER_S)
-        except (RayError, ValueError):
+        except RayError, ValueError:
             return None
         return state
 
@@ -133,7 +133,7 @@ class RayLab(Lab):
             return list(ray.get(saved, timeout=2 * ANSWER_S))
 
         saved = eventually(save, ANSWER_S)  # after a restart an application may still be on its way
-        assert all(map(ge, saved, wanted.values()))
+        assert all(map(ge, saved, wanted.values(), strict=True))
 
     def snapshot_index(self, member: int) -> int:
         return next(status.snapshot_index or 0 for status in self._group.status() if status.id == member)
@@ -170,6 +170,6 @@ def _index(answer: Any) -> int | None:
     """Returns the index of an offered command, or None if the member did not accept it."""
     try:
         started = ray.get(answer, timeout=ANSWER_S)
-    except (RayError, RaftActorsError):
+    except RayError, RaftActorsError:
         return None
     return int(started.index) if isinstance(started, raft_actors.Started) else None

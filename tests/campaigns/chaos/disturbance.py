@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 from raft_actors.errors import FaultFailed, RaftActorsError, TargetGone
 from tests.campaigns.chaos.members import Members, NotNow
@@ -18,8 +18,6 @@ APART_S: Final = (3.0, 10.0)
 LASTS_S: Final = (2.0, 12.0)
 POLL_S: Final = 0.5
 """The pause after a fault found no target."""
-
-S = TypeVar("S", bound=Members)
 
 
 def _certainly() -> bool:
@@ -39,7 +37,7 @@ class Begun:
     lasts_s: tuple[float, float] = LASTS_S
 
 
-Kind: TypeAlias = Callable[[S], Begun]
+type Kind[S: Members] = Callable[[S], Begun]
 
 
 def name_of(kind: Callable[..., Begun]) -> str:
@@ -47,7 +45,7 @@ def name_of(kind: Callable[..., Begun]) -> str:
     return kind.__name__.replace("_", " ")
 
 
-class Deck(Generic[S]):
+class Deck[S: Members]:
     """Deals the kinds of faults like shuffled cards, so that each comes up equally often."""
 
     def __init__(self, kinds: Sequence[Kind[S]], rng: Random) -> None:
@@ -73,7 +71,7 @@ class _Lasting:
     begun: Begun = field(compare=False)
 
 
-class Disturbance(Generic[S]):
+class Disturbance[S: Members]:
     """The fault loop of one segment."""
 
     def __init__(self, scene: S, kinds: Sequence[Kind[S]]) -> None:

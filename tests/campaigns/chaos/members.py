@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.errors import RaftActorsError
 from tests.support.cluster.three_nodes import RACKS
-
-T = TypeVar("T")
 
 LAG_MAX: Final = 50
 """The lag in entries that counts as up to date. Under load, a follower is always slightly behind."""
@@ -31,7 +29,7 @@ class Members:
         self.hit: set[int] = set()
         """Members that a lasting fault of processes or disks has hit."""
 
-    def shuffled(self, things: Sequence[T]) -> list[T]:
+    def shuffled[T](self, things: Sequence[T]) -> list[T]:
         """Returns the items in random order."""
         return self.rng.sample(list(things), len(things))
 
@@ -65,7 +63,7 @@ class Members:
         """Whether all members are up-to-date voters, and none is under a fault."""
         try:
             return bool(self._whole())
-        except (NotNow, RaftActorsError):
+        except NotNow, RaftActorsError:
             return False
 
     # -- inside -------------------------------------------------------------------------------------------------------

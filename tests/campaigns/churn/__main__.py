@@ -69,7 +69,7 @@ def store_option(text: str) -> tuple[str, Any]:
     name, value = text.split("=", 1)
     try:
         return name, ast.literal_eval(value)
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         return name, value
 
 

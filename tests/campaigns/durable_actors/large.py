@@ -7,14 +7,12 @@ import random
 import time
 import zlib
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ray
 
 from raft_actors import kv
 from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
-
-T = TypeVar("T")
 
 MB: Final = 10**6
 ENTRIES: Final = 200_000
@@ -48,7 +46,7 @@ class Depot:
     def summary(self) -> tuple[int, int, list[int]]:
         return self.calls, len(self.entries), [zlib.crc32(blob) for blob in self.blobs]
 
-    def _counted(self, result: T) -> T:
+    def _counted[T](self, result: T) -> T:
         self.calls += 1
         return result
 

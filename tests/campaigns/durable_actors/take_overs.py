@@ -56,7 +56,7 @@ def read_through(actor: Any, change: Future[Any], reads: Counter[str]) -> None:
         has_returned = change.done() and change.exception() is None
         try:
             value, has_lease = get(actor)
-        except (kv.errors.ActorReplaced, RayActorError):
+        except kv.errors.ActorReplaced, RayActorError:
             return
         if value != OLD or (change.done() and change.exception()):
             return

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ray
 
@@ -29,8 +29,6 @@ from tests.campaigns.entities.verdict import (
 )
 from tests.support.cluster.three_nodes import NAME
 from tests.support.cluster.world import PATIENCE_S
-
-T = TypeVar("T")
 
 OPEN_CALLS: Final = 32
 SHARES: Final = {TRANSFERS: 40, TIMERS: 25, STREAMS: 15, GIFTS: 12, LAST_GIFTS: 4, DELETIONS: 4}
@@ -61,7 +59,7 @@ class Caller:
         enough = len(self._acknowledged) + count
         self._call_until(lambda: len(self._acknowledged) >= enough)
 
-    def call_during(self, job: Callable[[], T]) -> T:
+    def call_during[T](self, job: Callable[[], T]) -> T:
         """Runs the job in another thread, and returns its result."""
         with ThreadPoolExecutor(1) as thread:
             self._call_until((future := thread.submit(job)).done)

@@ -41,9 +41,7 @@ def kill_tree(pid: int) -> None:
             process.kill()
 
 
-def events_of_a_cluster(
-    root: Path, storage_path: str, number: int, load_s: float
-) -> Generator[dict[str, Any], None, None]:
+def events_of_a_cluster(root: Path, storage_path: str, number: int, load_s: float) -> Generator[dict[str, Any]]:
     """Runs a cluster until `load_s` after its first flush, and then deletes its disks."""
     disks = root / "disks"
     disks.mkdir()

@@ -29,7 +29,7 @@ def changed_places(before: str, after: str) -> tuple[str, ...]:
 
 def _common_length(one: list[str], other: list[str]) -> int:
     """The number of equal lines at the start of both lists."""
-    return len(list(takewhile(bool, map(str.__eq__, one, other))))
+    return len(list(takewhile(bool, map(str.__eq__, one, other, strict=False))))
 
 
 @cache  # many patches change the same file

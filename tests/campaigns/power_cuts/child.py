@@ -123,7 +123,7 @@ class Child:
         assert self._ours is not None, "the context was entered"
         try:
             message: Message = self._ours.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return None
         return message
 

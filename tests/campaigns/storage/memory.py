@@ -9,11 +9,9 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.campaigns.storage.found import expect
-
-T = TypeVar("T")
 
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
 """What one case may allocate at most."""
@@ -33,7 +31,7 @@ def tracing() -> Iterator[None]:
         tracemalloc.stop()
 
 
-def measured(call: Callable[[], T], measure: bool, *, limit: int = MEMORY_BYTES_MAX) -> T:
+def measured[T](call: Callable[[], T], measure: bool, *, limit: int = MEMORY_BYTES_MAX) -> T:
     """Returns `call()`. With `measure`, raises `Found` if its peak allocation exceeds `limit`."""
     if not measure:
         return call()

@@ -8,13 +8,12 @@ import random
 import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raft_actors.archive.bucket import Listed
 from raft_actors.errors import BucketUnreachable
 from tests.simulation.group.checks.violation import Violation
 
-T = TypeVar("T")
 Objects: TypeAlias = dict[str, tuple[bytes, float]]
 """Content and time of writing, by name."""
 
@@ -167,7 +166,7 @@ class Connection:
         await self._end(outcome)
         return found
 
-    async def _write(self, what: str, effect: Callable[[], T]) -> T:
+    async def _write[T](self, what: str, effect: Callable[[], T]) -> T:
         server, outcome = self._server, await self._begin(what)
         if outcome is CallEffect.LATE:
             server.land_late(effect)
@@ -204,7 +203,7 @@ class Connection:
 class ReadOnly(Connection):
     """A connection whose user has promised to change nothing."""
 
-    async def _write(self, what: str, effect: Callable[[], T]) -> T:
+    async def _write[T](self, what: str, effect: Callable[[], T]) -> T:
         raise Violation("restore_from only reads", what)
 
 

@@ -198,7 +198,7 @@ class SimulatedNodes(_Port):
             return NodeReport(node=node, found=(), problem=problem, answered=False, has_raised=has_died)
 
         self._at("survey", nodes)
-        reports = list(map(report, nodes, self._reach(nodes, PROBE_TIMEOUT_S)))
+        reports = list(map(report, nodes, self._reach(nodes, PROBE_TIMEOUT_S), strict=True))
         self._at("surveyed")
         return reports
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
 from ray.exceptions import RayActorError, RayTaskError
@@ -18,8 +18,6 @@ from raft_actors.errors import RaftActorsError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.ray import Machine, SimulatedRay
-
-T = TypeVar("T")
 
 
 class _Greenlet(greenlet):
@@ -111,7 +109,7 @@ def exit_if_killed() -> None:
         raise GreenletExit
 
 
-def block_on(function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+def block_on[T](function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Suspends the current thread until the awaitable that `function` returns is done."""
     exit_if_killed()
     loop_thread = getcurrent().parent

@@ -8,15 +8,13 @@ import random
 from collections import Counter, deque
 from collections.abc import Coroutine
 from contextlib import ExitStack
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest import mock
 
 from ray.exceptions import RayActorError, RayError
 
 from tests.simulation.callers.stepped import VirtualLoop
 from tests.simulation.group.checks.violation import Violation
-
-T = TypeVar("T")
 
 LINES_SHOWN: Final = 70
 WORLD_S_MAX: Final = 3000
@@ -59,7 +57,7 @@ class Simulation:
     def trace(self, line: str) -> None:
         self.lines.append(f"{self.now_s:9.2f} {line}")
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task. An exception in the task fails the world."""
 
         def ended(task: asyncio.Task[T]) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import Generic, TypeVar
 
 from raft_actors.application.pipeline import LATE_MS
 from raft_actors.core.effects import Append, ChangeRejected, ChangeStarted, HardState, Record, TransferEnded
@@ -31,14 +30,12 @@ from raft_actors.protocol.client_messages import Answer, Attempt
 from tests.simulation.rig.network import place
 from tests.simulation.rig.world import SteppedGroup
 
-T = TypeVar("T")
-
 NEVER_MS = 10**12
 """The deadline of a caller that waits for ever."""
 
 
 @dataclass(slots=True)
-class Pending(Generic[T]):
+class Pending[T]:
     """A request, and its answer once there is one."""
 
     answer: T | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from raft_actors.client.operation import Operation, OperationKind, Result
 from raft_actors.errors import OperationError
@@ -27,7 +27,6 @@ from tests.simulation.sim.lease_holder import LIMITS, TTL_MS
 if TYPE_CHECKING:
     from tests.simulation.sim.client import ClientProcess
 
-T = TypeVar("T")
 
 NAME: Final = b"queue"
 DECLARED: Final = Declared({"tries": TRIES_MAX}, is_first_use=True)
@@ -107,7 +106,7 @@ class Consumer:
         self._waits = False
         self._hear(done, answer, decode_number)
 
-    def _hear(self, done: bytes | None, answer: Result, decode: Callable[[bytes], T]) -> T | None:
+    def _hear[T](self, done: bytes | None, answer: Result, decode: Callable[[bytes], T]) -> T | None:
         """Decodes the answer, if there is one, and reports whether the item `done` was acknowledged."""
         if isinstance(answer, OperationError):
             if done is not None and answer.outcome == "not_done":

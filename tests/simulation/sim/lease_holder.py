@@ -137,7 +137,7 @@ class LeaseHolder:
             return
         try:
             decode_version(answer)
-        except (LeaseEnded, NotHeld):
+        except LeaseEnded, NotHeld:
             if lease_id == self._lease_id and self.is_sure:
                 raise Violation(
                     "a holder knows first", f"{self._client.name} could not write with lease {lease_id}"

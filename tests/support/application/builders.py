@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.machine import BatchMachine, StateMachine
@@ -34,7 +33,6 @@ from raft_actors.protocol.codec import join_fragments
 EPOCH = Epoch(b"epoch-0123456789")
 OTHER_EPOCH = Epoch(b"epoch-9876543210")
 LATE_MS = 10_000
-A = TypeVar("A")
 
 
 def client(name: str) -> ClientId:
@@ -214,7 +212,7 @@ def query_answers(applier: Applier) -> dict[int, QueryAnswer]:
     return _each_once(ended)
 
 
-def _each_once(ended: Sequence[tuple[Ticket, A]]) -> dict[int, A]:
+def _each_once[A](ended: Sequence[tuple[Ticket, A]]) -> dict[int, A]:
     by_ticket: dict[int, A] = {int(ticket): answer for ticket, answer in ended}
     assert len(by_ticket) == len(ended), f"a ticket ended twice: {ended}"
     return by_ticket

@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import psutil
 import ray
@@ -36,8 +36,6 @@ from raft_actors.network.names import NAMESPACE, keeper_name, peer_name, server_
 from raft_actors.network.priority import LOCAL_RAY_VARIABLE, NICENESS_VARIABLE
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.codec import split_fragments
-
-T = TypeVar("T")
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
 FOR_WORKERS: Final = Path(__file__).with_name("workers")
@@ -58,7 +56,7 @@ POLL_INTERVALS_S: Final = 0.02, 0.2
 """The first and the longest pause between two polls. Polling backs off, because a poll may call every member."""
 
 
-def eventually(poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
+def eventually[T](poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
     """Calls `poll` until it returns a true value, and returns that. On timeout, fails with the last value or error."""
     deadline_s = time.monotonic() + within_s
     pause_s, pause_s_max = POLL_INTERVALS_S
@@ -175,7 +173,7 @@ def query_member(group: str, member: int, request: bytes) -> bytes | None:
     try:
         server = ray.get_actor(server_name(group, MemberId(member)), namespace=NAMESPACE)
         answer = QUERY_ANSWER.decode(ray.get(server.query.remote(query), timeout=5.0))
-    except (ray.exceptions.RayError, ValueError):
+    except ray.exceptions.RayError, ValueError:
         return None
     return split_fragments(answer.results)[0] if isinstance(answer, QueryDone) else None
 

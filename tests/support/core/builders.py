@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from raft_actors.core.effects import DropRequest, Effect, HardState, Persist, SendReply, SendRequest
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, Payload, SnapshotMeta
@@ -48,9 +47,6 @@ from raft_actors.protocol.entries import entry_parts
 
 CLUSTER_ID = b"the cluster's id"
 SETTINGS = CoreSettings()
-E = TypeVar("E")
-M = TypeVar("M")
-T = TypeVar("T")
 
 
 def directory(member: int, *, wiped: int = 0) -> DirectoryId:
@@ -81,7 +77,7 @@ def log_of(*terms: int, after: int = 0) -> tuple[Entry, ...]:
     return tuple(entry(term, after + position) for position, term in enumerate(terms, 1))
 
 
-def without_heads(value: T) -> T:
+def without_heads[T](value: T) -> T:
     """Returns an equal value whose entries have no cached encoding."""
     if isinstance(value, Entry):
         return replace(value)
@@ -383,25 +379,25 @@ def _other_voters(peer: Peer) -> list[int]:
 # -- effects ---------------------------------------------------------------------------------------------------------
 
 
-def some(effects: Iterable[Effect], kind: type[E]) -> list[E]:
+def some[E](effects: Iterable[Effect], kind: type[E]) -> list[E]:
     """The effects of this kind."""
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def only(effects: Iterable[Effect], kind: type[E]) -> E:
+def only[E](effects: Iterable[Effect], kind: type[E]) -> E:
     """The one effect of this kind."""
     found = some(effects, kind)
     assert len(found) == 1, f"one {kind.__name__} expected, got {found}"
     return found[0]
 
 
-def requests(effects: Iterable[Effect], kind: type[M]) -> dict[int, M]:
+def requests[M](effects: Iterable[Effect], kind: type[M]) -> dict[int, M]:
     """Returns the requests of this kind, by recipient."""
     sent = [effect.envelope for effect in some(effects, SendRequest)]
     return {envelope.to: envelope.message for envelope in sent if isinstance(envelope.message, kind)}
 
 
-def reply(effects: Iterable[Effect], kind: type[M]) -> M:
+def reply[M](effects: Iterable[Effect], kind: type[M]) -> M:
     """The one reply, which is of this kind."""
     message = only(effects, SendReply).envelope.message
     assert isinstance(message, kind), message

@@ -7,7 +7,7 @@ comparing the states shows that the store does not either. Plain writes are left
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import CLAIM_LOST, LEASE_ENDED, NOT_HELD, ONE_NOT_HELD, OperationRejected, Rejection
@@ -22,8 +22,6 @@ from tests.support.model.keys import Keys
 from tests.support.model.limiter import Limiter
 from tests.support.model.queue import Grant, Queue
 from tests.support.model.wait_queues import Barrier, Position, Semaphore, WaitQueue
-
-T = TypeVar("T")
 
 PREFIX: Final = "modelled/"
 """The prefix of the keys that the model tracks."""
@@ -79,7 +77,7 @@ class Model:
             self._named[kind, name] = KINDS[kind](self.shared)
         return self._named[kind, name]
 
-    def all_of(self, kind: type[T]) -> list[T]:
+    def all_of[T](self, kind: type[T]) -> list[T]:
         return [each for each in self._named.values() if isinstance(each, kind)]
 
     def begin_entry(self, stamp_ms: int) -> None:

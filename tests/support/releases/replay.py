@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.settings import SessionLimits
@@ -29,8 +29,6 @@ from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.records import FORMAT_VERSION
 from raft_actors.storage.wal import FileStorage
 from tests.support.releases import NAME, ReleaseData
-
-T = TypeVar("T")
 
 EPOCH = Epoch(bytes(16))
 
@@ -98,7 +96,7 @@ async def _of_copy(data: ReleaseData) -> dict[str, History]:
     return by_name
 
 
-async def _all_of(items: AsyncIterator[T]) -> list[T]:
+async def _all_of[T](items: AsyncIterator[T]) -> list[T]:
     return [item async for item in items]
 
 

@@ -229,7 +229,7 @@ class TestASweep:
         assert table["rate"].tolist() == pytest.approx([20, 20, 16, 20], rel=0.02)
 
     def test_the_label_of_a_fault_says_how_strong_it_is(self, run: Run) -> None:
-        names = map(fault_name, run.faults["kind"], run.faults["target"], run.faults["params"])
+        names = map(fault_name, run.faults["kind"], run.faults["target"], run.faults["params"], strict=True)
         assert list(names) == ["drop 5 %", "drop 10 %", "drop 5 %", "delay 5..20 ms"]
 
     def test_an_operation_counts_where_it_was_due(self) -> None:

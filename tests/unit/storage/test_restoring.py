@@ -176,7 +176,7 @@ class TestCrashesWhileItIsWritten:
         files.fail_at = number
         try:
             write_restored(FAULTY, files)
-        except (StorageError, OSError):
+        except StorageError, OSError:
             files.power_cut(everything)
             self.look(files)
         else:

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
@@ -68,9 +68,6 @@ if TYPE_CHECKING:
         def __getattr__(self, name: str) -> Any: ...  # such as `completed`, and `result` in memory
 
 
-T = TypeVar("T")
-
-
 class _CachedRoute(NamedTuple):
     environment: object
     """The running test, if any, and the connection to Ray. If either has changed, `route_to` makes a new route."""
@@ -101,7 +98,7 @@ def route_to(store: str, name: str) -> CollectionRoute:
         return route
 
 
-def blocking(job: Callable[[], T]) -> T:
+def blocking[T](job: Callable[[], T]) -> T:
     """Runs a job that waits for the store, and returns its result.
 
     The client rejects blocking calls on an event loop. But some callers there cannot await, such as the constructor of

@@ -166,7 +166,7 @@ class MapSender:
         """Tries the cached plan first. If its hosts are gone or its method does not fit, there may be a newer one."""
         try:
             step(self._route.plan_for_call(self._method, is_fresh=False))
-        except (DurableActorError, IncompatibleVersion, InvalidArgument):
+        except DurableActorError, IncompatibleVersion, InvalidArgument:
             step(self._route.plan_for_call(self._method, is_fresh=True))
 
     def _require_fitting_method(self, plan: CollectionPlan) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
@@ -42,8 +42,6 @@ from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspend
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.state.objects.references import SavedReference
-
-T = TypeVar("T")
 
 
 class ActivationState(Enum):
@@ -211,7 +209,7 @@ class Activation:
     def _hooks_for(self, call: EntityCall) -> EntityCallHooks:
         return EntityCallHooks(call, self._instance, self._succession, self.raise_if_deactivating)
 
-    async def run_in_thread(self, steps: Coroutine[object, None, T], *, may_end_on_loop: bool = False) -> T:
+    async def run_in_thread[T](self, steps: Coroutine[object, None, T], *, may_end_on_loop: bool = False) -> T:
         """Runs a sync class's call in a thread. `steps`: the call's coroutine, which blocks instead of suspending.
 
         A cancellation cannot stop a thread. So it is raised only when the coroutine has ended or is abandoned, and the

@@ -154,7 +154,7 @@ class Activations:
         async with self.using(entity_id, call) as activation:
             return (await activation.call(call, method, arguments)).unwrap()
 
-    async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any, None]:
+    async def stream(self, entity_id: str, call: EntityCall, arguments: Arguments) -> AsyncGenerator[Any]:
         """Yields the items of a generator method.
 
         After `Deactivated`, the host runs the stream again, and skips as many items as it has sent. So once an item has

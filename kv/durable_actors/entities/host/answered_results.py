@@ -22,7 +22,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from raft_actors.client.timeouts import finite_s
 from raft_actors.errors import RaftActorsError
@@ -36,8 +36,6 @@ from raft_actors.kv.durable_actors.entities.task_ids import RECORD_TTL_S
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.store import EncodedCommit, timeout_of
 from raft_actors.kv.errors import StoreFull
-
-T = TypeVar("T")
 
 ANSWERED_S: Final = 60.0
 """Seconds after its answer at which a small result is deleted."""
@@ -100,7 +98,7 @@ class AnsweredResults:
                 pass  # the store has removed this result by itself
             self._delete(_take_until(self._small, now_s - ANSWERED_S))
 
-    def making_space(self, commit: Callable[[], T]) -> T:
+    def making_space[T](self, commit: Callable[[], T]) -> T:
         """Calls `commit`. While that raises `StoreFull`, deletes the oldest results, and calls it again. The commits of
         the host's entities go through this method (shared_services.py)."""
         for size_bytes in FREED_BYTES:

@@ -233,7 +233,7 @@ class Host(ABC):
             # waits only for this call, and could otherwise overtake the forwarded one.
             return await _await_to_completion(forwarded, partial(self._cancel, forwarded))
 
-    async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
+    async def stream(self, _kv_envelope: Sequence[Any], *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:
         """Like `call`, for a generator method. A second try leaves out the items that were sent, as Ray does after a
         crash."""
         entity_id, *_ = _kv_envelope
@@ -456,13 +456,13 @@ class Host(ABC):
                 return answer
             await asyncio.sleep(POLL_S)
 
-    async def _forwarded_items(self, arrival: Arrival, host: HostHandle) -> AsyncGenerator[Any, None]:
+    async def _forwarded_items(self, arrival: Arrival, host: HostHandle) -> AsyncGenerator[Any]:
         """Yields the items of a stream that runs in another host. As in `_serve`, a cancellation waits for its end."""
         references = arrival.envelope.send(host, arrival.arguments, is_stream=True)
         try:
             async for reference in references:
                 yield await reference
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             self._cancel(references)
             await asyncio.gather(references.completed(), return_exceptions=True)
             raise

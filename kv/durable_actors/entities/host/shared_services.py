@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from raft_actors.kv.durable_actors.commit.connection import StoreConnection
 from raft_actors.kv.durable_actors.entities.host.answered_results import AnsweredResults
@@ -47,8 +47,6 @@ from raft_actors.kv.durable_actors.store import time_of_day_ms
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.types import Encoded, Versioned
 
-T = TypeVar("T")
-
 
 class SharedConnection(StoreConnection):
     """The connection of all entities of one host. It joins their commits, and the reads of their states."""
@@ -64,7 +62,7 @@ class SharedConnection(StoreConnection):
         for one query."""
         return self._reader.read(keys)
 
-    def making_space(self, commit: Callable[[], T]) -> T:
+    def making_space[T](self, commit: Callable[[], T]) -> T:
         """Calls `commit`. If the store is full, deletes the oldest results of answered calls, and tries again."""
         return self._results.making_space(commit)
 

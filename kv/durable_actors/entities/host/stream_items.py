@@ -34,10 +34,10 @@ _END: Final = object()
 
 async def items_from_threads(
     activation: Activation, call: EntityCall, method: Method, arguments: Arguments
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     """Yields the items of a sync class's generator, each step of which runs in a pool thread."""
 
-    def blocking_items() -> Generator[Any, None, None]:
+    def blocking_items() -> Generator[Any]:
         yield from SyncItems(activation.stream(Blocking(), call, method, arguments))
 
     items = blocking_items()
@@ -63,7 +63,7 @@ async def items_from_threads(
 
 async def items_on_the_loop(
     activation: Activation, call: EntityCall, method: Method, arguments: Arguments
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     """Yields the items of an async class's generator."""
     items = AsyncItems(activation.stream(Suspending(), call, method, arguments))
     with contextlib.suppress(StopAsyncIteration):

@@ -37,7 +37,7 @@ class Parking(Blocking):
 
 
 @types.coroutine
-def park(checkpoint: StateCheckpoint) -> Generator[StateCheckpoint, None, None]:
+def park(checkpoint: StateCheckpoint) -> Generator[StateCheckpoint]:
     """Suspends the running `ThreadJob` until the checkpoint is committed or dropped. call_hooks.py awaits this."""
     yield checkpoint
 

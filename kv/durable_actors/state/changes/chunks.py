@@ -91,7 +91,7 @@ class ChunkedValues:
         self._large = {path: _LargeValue(path) for path in values if type(stored[path]) is not bytes}
         try:
             return values | {path: large.read(stored) for path, large in self._large.items()}
-        except (AttributeError, KeyError, TypeError, ValueError, zlib.error):
+        except AttributeError, KeyError, TypeError, ValueError, zlib.error:
             raise damaged("chunks") from None
 
     def put(self, path: str, pieces: Pieces, changes: Changes) -> None:

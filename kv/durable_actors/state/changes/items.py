@@ -154,7 +154,7 @@ class ListItems:
                 return {key for key, data in pickles if OPAQUE + data == b"".join(saved[key].pieces)}
             # Other classes need the codec, which pickles by the rules for a durable state.
             earlier = [saved[key].pieces for key in unheld_keys]
-            is_unchanged = map(same_bytes, self._codec.encode_each(values, earlier), earlier)
+            is_unchanged = map(same_bytes, self._codec.encode_each(values, earlier), earlier, strict=True)
             return set(compress(unheld_keys, is_unchanged))
         return set()
 

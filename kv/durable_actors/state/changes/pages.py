@@ -53,7 +53,7 @@ class EntryKeys:
                     self._paged |= {number: data for number, data in page if data is not None}
                 else:
                     entries[int(name, 16)] = pieces
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise damaged("tables") from None
         if any(type(data) is not bytes for data in self._paged.values()):
             raise damaged("tables")

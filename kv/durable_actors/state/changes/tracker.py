@@ -105,7 +105,7 @@ def read_index(data: bytes) -> StateIndex:
     try:
         names, order, *further = json.loads(data)
         container_attributes = dict(further[0]) if further else {}  # absent if there is no such container
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise damaged("index") from None
     return StateIndex(names, order, container_attributes)
 

@@ -62,7 +62,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
     """Returns the class or function that a pickle names, or a stand-in if `find` cannot import it."""
     try:
         found = find(module, name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return _absent_class()
     # Pickles name these functions of kv/pickling/stored_names.py to create or fill an object. They fail on an
     # `_Absent`.

@@ -531,7 +531,7 @@ def test_a_map_ends_like_single_calls(method: str, seed: int, kv_clock: ManualCl
         except Exception as error:
             return type(error)
 
-    expected = list(map(single, numbers, actions))
+    expected = list(map(single, numbers, actions, strict=True))
     results = ledgers.map(method, ["mapped"] * len(rows), numbers, actions, return_exceptions=True)
     assert [type(each) if isinstance(each, Exception) else each for each in results] == expected
     kv_clock.advance(1001)

@@ -88,7 +88,7 @@ def marked(mark: Any) -> type[Feed]:
     return Marked
 
 
-def changing(self: Any) -> Generator[Any, Any, None]:
+def changing(self: Any) -> Generator[Any, Any]:
     try:
         for number in range(5):
             self.log.append(number)
@@ -97,7 +97,7 @@ def changing(self: Any) -> Generator[Any, Any, None]:
         self.log.append("closed")
 
 
-def reading(self: Any) -> Generator[int, Any, None]:
+def reading(self: Any) -> Generator[int, Any]:
     for _ in range(100):
         yield len(self.log)
 
@@ -115,11 +115,11 @@ def _one_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
 def stream(request: pytest.FixtureRequest, rig: DurableRig) -> Iterator[Opener]:
     """Opens a stream, always under the same task id."""
 
-    def sync_items(feed: Feed, body: Body) -> Generator[Any, Any, None]:
+    def sync_items(feed: Feed, body: Body) -> Generator[Any, Any]:
         with contextlib.closing(feed.items(body)) as items:
             yield from iter(lambda: call("stream", next, items), None)
 
-    def async_items(feed: Feed, body: Body) -> Generator[Any, Any, None]:
+    def async_items(feed: Feed, body: Body) -> Generator[Any, Any]:
         items = feed.async_items(body)
         try:
             yield from iter(lambda: call("stream", loop.run_until_complete, anext(items, None)), None)
@@ -170,7 +170,7 @@ def test_a_crash_after_an_item_interrupts_a_stream_that_has_changed_nothing(rig:
 def test_a_stream_that_changes_nothing_takes_two_commits_and_is_forgotten(
     rig: DurableRig, stream: Opener, ending: str
 ) -> None:
-    def body(self: Any) -> Generator[int, Any, None]:
+    def body(self: Any) -> Generator[int, Any]:
         yield from reading(self)
         if ending == "raised":
             raise KeyError
@@ -205,7 +205,7 @@ def test_a_stream_that_has_sent_no_item_runs_again(rig: DurableRig, stream: Open
     rig.sent.clear()
     assert (list(stream(feed, lambda _: (x for x in ()))), rig.write_count) == ([], 0)
 
-    def dying(self: Any) -> Generator[int, Any, None]:
+    def dying(self: Any) -> Generator[int, Any]:
         self.log.append("not committed")
         yield die(list)  # type: ignore[func-returns-value]
 
@@ -325,7 +325,7 @@ class WritingBehind(Feed):
 def test_a_rejected_stream_without_a_committed_change_raises_store_full(
     store: kv.Client, stream: Opener, cls: type[Feed], last_items: list[str]
 ) -> None:
-    def answer(self: Any) -> Generator[str, Any, None]:
+    def answer(self: Any) -> Generator[str, Any]:
         yield "token"
         self.log.append("turn" * 100)
         yield from last_items
@@ -350,7 +350,7 @@ def test_a_rejected_stream_without_a_committed_change_raises_store_full(
 def test_a_rejected_stream_with_a_committed_change_is_interrupted(
     store: kv.Client, stream: Opener, cls: type[Feed], items_before: int, change: Callable[[Any], None]
 ) -> None:
-    def answer(self: Any) -> Generator[str, Any, None]:
+    def answer(self: Any) -> Generator[str, Any]:
         yield from ["token"] * items_before
         change(self)
         yield "changed"
@@ -420,7 +420,7 @@ def test_values_and_exceptions_reach_the_generator() -> None:
 
 
 def test_a_yield_must_follow_its_block(stream: Opener) -> None:
-    def body(self: Any) -> Generator[str, Any, None]:
+    def body(self: Any) -> Generator[str, Any]:
         with kv.atomic(self):
             self.log.append(1)
         yield "after"
@@ -514,7 +514,7 @@ def test_a_stream_that_is_slowed_by_the_entries_it_has_read_names_their_table(
         self.cheap = kv.Table({0: []})
         self.turns = container([pickle.dumps(CostlyTurn()) if as_bytes else CostlyTurn() for _ in range(count)])
 
-    def answer(self: Any) -> Generator[int, Any, None]:
+    def answer(self: Any) -> Generator[int, Any]:
         history = [self.cheap[0], *(self.turns[number] for number in range(count))]
         yield from [len(history)] * 20
 
@@ -525,7 +525,7 @@ def test_a_stream_that_is_slowed_by_the_entries_it_has_read_names_their_table(
 
 
 def test_a_change_inside_an_entry_that_was_read_earlier_is_committed_before_the_next_item(stream: Opener) -> None:
-    def answer(self: Any) -> Generator[int, Any, None]:
+    def answer(self: Any) -> Generator[int, Any]:
         tokens = self.log["turn"]["tokens"]
         for number in range(10):
             tokens.append(number)

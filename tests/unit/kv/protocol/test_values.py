@@ -56,9 +56,9 @@ def same(one: Any, other: Any) -> bool:
     if type(one) is float:
         return struct.pack("<d", one) == struct.pack("<d", other)
     if type(one) in (list, tuple):
-        return len(one) == len(other) and all(map(same, one, other))
+        return len(one) == len(other) and all(map(same, one, other, strict=True))
     if type(one) is dict:
-        return list(one) == list(other) and all(map(same, one.values(), other.values()))
+        return list(one) == list(other) and all(map(same, one.values(), other.values(), strict=True))
     return bool(one == other)
 
 
@@ -361,7 +361,7 @@ def read_one_by_one(data: bytes) -> Any:
     try:
         while unpacker.tell() < len(data) - 1:
             elements.append(unpacker.unpack())
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return ValueUnreadable
     return elements
 

@@ -198,6 +198,6 @@ class FrozenFields:
     def have_changed(self) -> bool:
         """Whether any field of a watched object now holds another object than it did in `watch`."""
         for structs, *old_fields in self._by_class.values():
-            if not all(map(are_identical, old_fields, _fields_of(structs))):
+            if not all(map(are_identical, old_fields, _fields_of(structs), strict=True)):
                 return True
         return False

@@ -253,7 +253,7 @@ class TrackedContainer:
         """Compares the container without copying it, which is faster in a series of calls that only read."""
         if self._numbers_pickle is not None:
             return pickle_built_in(self.live) == self._numbers_pickle
-        return all(map(are_identical, self._columns, _views_of(self.live)))
+        return all(map(are_identical, self._columns, _views_of(self.live), strict=True))
 
     def _diff(self, columns: list[list[Any]], edits: list[list[Edit]], old: list[list[Any]]) -> ContainerUpdate:
         """Returns an update with a diff, or a compaction if no diff will do. `edits` and `old` have a list for each
@@ -401,7 +401,7 @@ def _columns_of(container: Any) -> list[list[Any]]:
     # Extends one column with the keys and the other with the values; `any` only drives the `map`. That way no bytecode
     # and no garbage collection runs between the two copies, so no thread changes the dict there.
     iterators = list(map(iter, _views_of(container)))
-    any(map(list.extend, columns, iterators))
+    any(map(list.extend, columns, iterators, strict=True))
     return columns
 
 

@@ -74,7 +74,7 @@ def count_shifts(edits: Iterable[Edit]) -> int:
 
 
 def are_identical(old: Collection[Any], new: Collection[Any]) -> bool:
-    return len(old) == len(new) and not any(map(is_not, old, new))
+    return len(old) == len(new) and not any(map(is_not, old, new, strict=True))
 
 
 def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> int:
@@ -83,7 +83,7 @@ def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> i
     new_items: Any = iter(new)
     old_items.__setstate__(old_at)  # moves a list's iterator to a position, without a copy
     new_items.__setstate__(new_at)
-    if any(map(is_not, old_items, new_items)):
+    if any(map(is_not, old_items, new_items, strict=False)):
         differs_at = len(old) - length_hint(old_items) - 1  # the iterator has stopped just after that item
         return differs_at - old_at
     return min(len(old) - old_at, len(new) - new_at)

@@ -30,6 +30,6 @@ def pickle_built_in(container: Any) -> Pieces | None:
     try:
         file = PieceFile()
         _BuiltInPickler(file).dump(container)
-    except (pickle.PicklingError, RecursionError):
+    except pickle.PicklingError, RecursionError:
         return None
     return file

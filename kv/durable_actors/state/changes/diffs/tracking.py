@@ -284,7 +284,7 @@ def _may_be_diffable(container: Any) -> bool:
     try:
         items = container.items() if type(container) is dict else container
         take_census([list(islice(items, 16))])  # raises `NotDiffable` for a mutable item
-    except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
+    except NotDiffable, RuntimeError:  # `RuntimeError`: a thread has changed the container
         return False
     reducers = reducers_of(type(container))
     return reducers is None or not reducers.is_users
