@@ -139,7 +139,8 @@ def durable(
             `committed`. Calls that use `once`, `enqueue` or `send` still wait for their commit. While a change
             is unsaved, reads do not ask the store, whatever the `consistency`.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
-            calls that changed something or yielded items. As many calls of `once` methods are remembered in addition.
+            calls that changed something or yielded items. As many calls of `once` methods are remembered in addition,
+            however old. The id of an earlier one stays for 24 hours more, without its result.
         keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8
             bytes each. Ray repeats such a call at any later time, if the result is lost with its node.
         keep_bytes: The most bytes of stored results, not counting those of up to 256 bytes. A retry of a call whose
@@ -200,10 +201,11 @@ def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
     """Makes a method identify its calls by one of its arguments, instead of by Ray's task id.
 
     Use this if the caller can itself be restarted: a restarted caller repeats its call with a new task id, so the
-    method would run twice. With `once`, a second call with the same value returns the result of the first call, as long
-    as that call is remembered (see `keep_calls` of `durable`). That also holds if another method of the actor makes the
-    call. A second call with the same value and other arguments raises `InvalidArgument`. A call that raised an
-    exception runs again only if it had changed nothing.
+    method would run twice. With `once`, a second call with the same value returns the result of the first call, or
+    raises `InvalidArgument` if its other arguments differ. That also holds if another method of the actor makes the
+    call. When the first call is no longer among the last `keep_calls` (see `durable`), a repeat raises `Interrupted`
+    for at least 24 hours, and may run after that. A call that raised an exception runs again only if it had changed
+    nothing.
 
     Like an `exclusive` method, the method runs alone.
 

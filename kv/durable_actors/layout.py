@@ -21,6 +21,7 @@ For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#
           000000000000002a        a *record*: the ids of some recent calls, and how each has ended (records.py)
           r/2a-0-0                a chunk of a result that is too large to be part of its record
           r/large/...             the hashes of the ids of calls that Ray may repeat much later
+          once/...                for a day, the hashes of the `kv.once` ids whose records are gone
           reserve                 the hashes of the ids of calls for which a full store took no record
       mail/jobs%2Fcounter/      the messages of `kv.send` for this actor (messages/stored.py)
 
@@ -47,9 +48,9 @@ from urllib.parse import quote, unquote
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
 
-FORMAT: Final = 5
+FORMAT: Final = 7
 """The format number that this release writes into the manifest of a state without bundles."""
-BUNDLED_FORMAT: Final = 6
+BUNDLED_FORMAT: Final = 8
 """The format number of a state from its first bundle on (commit/bundles.py). This release reads no higher number."""
 DURABLE: Final = ".durable/"
 HEADS: Final = ".durable/heads/"
@@ -95,6 +96,7 @@ RESULTS: Final = "r/"
 LARGE_CALLS: Final = RESULTS + "large/"
 """The prefix of the pages of hashes that commit/large_calls.py writes. The prefix is under `RESULTS` because release
 1.0.0 would report an unknown path anywhere else as damage."""
+ONCE_HASHES: Final = "once/"
 FALLBACK: Final = "reserve"
 """The path of the *fallback key* (commit/remembered_calls.py)."""
 
@@ -198,6 +200,11 @@ class ActorManifest:
     does not have this field."""
     format: int = FORMAT
 
+    @property
+    def is_bundled(self) -> bool:
+        """Whether the state has had a bundle. Releases up to 3.2 marked that with format 6."""
+        return self.format in (6, BUNDLED_FORMAT)
+
     def encode(self) -> dict[str, Any]:
         value: dict[str, object] = {
             "class": self.class_name,
@@ -233,7 +240,7 @@ class ActorManifest:
                     f"1.0.0, which converts the state, or {DELETE_IF_UNUSED}"
                 )
             case {
-                "format": 2 | 3 | 4 | 5 | 6 as number,
+                "format": 2 | 3 | 4 | 5 | 6 | 7 | 8 as number,
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),

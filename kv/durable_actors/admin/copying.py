@@ -41,6 +41,7 @@ from raft_actors.kv.durable_actors.head import RELEASED, ActorHead, head_from_ou
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
     LARGE_CALLS,
+    ONCE_HASHES,
     RESULTS,
     UNNAMED,
     ActorKeys,
@@ -168,8 +169,8 @@ def _require_only_own(group: str, key: str, messages: Iterable[str]) -> None:
 def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: Changes) -> Changes:
     """Returns `stored`, in which each expiring record and result has the time to live that it has left in the source.
 
-    A key may have vanished from the source since `stored` was read. A vanished result is left out. A vanished record is
-    kept, because the copied attributes contain the effect of its calls, which must not run again.
+    A key may have vanished from the source since `stored` was read. A vanished result or page of hashes is left out. A
+    vanished record is kept, because the copied attributes contain the effect of its calls, which must not run again.
 
     Raises `NotFound` if the source was deleted or replaced meanwhile, because the copy would then lack results that had
     not expired."""
@@ -186,7 +187,7 @@ def _with_expiries(store: Client, source: str, manifest: ActorManifest, stored: 
         # `LARGE_CALLS` is a prefix inside `RESULTS`, but holds hashes of call ids (commit/large_calls.py).
         is_result = path.startswith(records + RESULTS) and not path.startswith(records + LARGE_CALLS)
         ttl_ms = left_ms.get(keys.data + path)
-        if is_result and ttl_ms is None:  # the result has vanished
+        if ttl_ms is None and (is_result or path.startswith(records + ONCE_HASHES)):  # the key has vanished
             continue
         kept[path] = Expiring(value, ttl_ms / 1000) if ttl_ms else value
     return kept

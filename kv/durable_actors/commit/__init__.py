@@ -7,6 +7,7 @@ A *checkpoint* is all that must be committed before a call may answer. An *insta
 - committer.py: the queue of checkpoints, and their commits. gathering.py: delays a commit so that more calls share it.
 - remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
+- once_hashes.py: the ids of `kv.once` calls, for a day after their records are gone.
 - bundles.py: joins the values of an entity in a few compressed keys.
 - outgoing_growth.py: whether a commit's messages need space in a full store.
 - staging.py: changes that are too large for one commit.

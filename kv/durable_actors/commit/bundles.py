@@ -286,7 +286,7 @@ class Bundles:
         """Does what `open_bundles` does, and notes where each path is. A state that has bundles keeps them whatever
         `may_convert` says, as when an entity's state was copied to a durable actor."""
         values, bundles = _open(stored)
-        if bundles or manifest.format >= BUNDLED_FORMAT:
+        if bundles or manifest.is_bundled:
             # Fill the fields as if one commit had just written the whole state.
             self.apply(AttributesUpdate(values, own_keys={}, bundles=dict(bundles), converts=True))
         elif may_convert:

@@ -443,8 +443,6 @@ class Committer:
                 for call_id, ending in checkpoint.endings.items():
                     if self._queued_endings.get(call_id) is ending:  # or else a later checkpoint has a newer ending
                         del self._queued_endings[call_id]
-        if records.forgotten:  # needs no lock, because only the thread with the duty changes the records
-            self._remembered.warn_of_forgotten_ids(records, self._manifest.class_name, time.monotonic())
         for checkpoint in checkpoints:
             for author in checkpoint.authors:
                 if author.on_progress is not None and author.is_open:

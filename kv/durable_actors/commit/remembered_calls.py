@@ -6,13 +6,14 @@ returns the call's *ending*: its result or exception. A call that was still open
 committer.py calls `prepare` for the keys that a commit adds and removes. If the store is too full for that commit,
 the second try uses `prepare_for_full_store`. `apply` updates the memory once the commit has succeeded.
 
-A call is remembered in up to four places, all in the records' *subtree* (layout.py):
+A call is remembered in up to five places, all in the records' *subtree* (layout.py):
 
     place                         holds                     used for                           bounded by
     a *record* (records.py)       the id and the ending     the usual case                     `keep_calls`
     separate keys                 the result                a result above 256 bytes           `keep_bytes`
     the *fallback key*            the hash of the id        a store too full for a record      `FALLBACK_HASHES_MAX`
     large_calls.py                the hash of the id        a result that Ray may rebuild      `keep_large_calls`
+    once_hashes.py                the hash of the id        a `once` call whose record is gone 24 hours
 
 A record is written in the same commit as its calls' changes. An ending's `data` is its encoded result, or None if the
 result is not kept. Its `paths` name the separate keys, if any. A hash only keeps a call from running again.
@@ -42,9 +43,9 @@ from typing import Any, Final
 
 from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.commit.large_calls import LargeCalls, hash_of, hashes_in
-from raft_actors.kv.durable_actors.layout import FALLBACK, LARGE_CALLS, RESULTS, Changes
+from raft_actors.kv.durable_actors.commit.once_hashes import ONCE_TTL_S, OnceHashes
+from raft_actors.kv.durable_actors.layout import FALLBACK, LARGE_CALLS, ONCE_HASHES, RESULTS, Changes
 from raft_actors.kv.durable_actors.process.actor_internals import inline_limits
-from raft_actors.kv.durable_actors.process.advice import warn_of_frequent_event
 from raft_actors.kv.durable_actors.records import CallsRecord, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.changes.chunks import split
@@ -60,8 +61,6 @@ FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so that a backlog of old records shrinks."""
 FALLBACK_HASHES_MAX: Final = 1024
 """The most hashes in the fallback key. A further hash pushes out the oldest."""
-RECENT_S: Final = 600.0
-"""A `once` id that is younger may well be repeated, so forgetting it deserves a warning."""
 
 
 def inline_result_bytes() -> int:
@@ -90,6 +89,8 @@ class RecordsUpdate:
     """Whether `prepare_for_full_store` has made this update, so that no result is stored."""
     large_calls: Changes = field(default_factory=dict)
     """The part of `changes` that `LargeCalls` has prepared."""
+    once_hashes: dict[str, bytes] = field(default_factory=dict)
+    """The pages that `OnceHashes` has prepared."""
 
 
 class _RecordQueue:
@@ -173,10 +174,8 @@ class RememberedCalls:
         `loaded_s`: the present time, in seconds since 1970. Raises `ValueUnreadable`."""
         since_commit_s = 0 if committed_s is None else max(0, loaded_s - committed_s)
         inactive_s = since_commit_s if self._AGES_WHILE_INACTIVE else 0
-        self._uncounted_s = since_commit_s - inactive_s
-        """By how much the loaded records are older than the actor's age says."""
         # All other paths are records, named by their serial numbers. The keys of large_calls.py are under `RESULTS`.
-        names = sorted(path for path in stored if path != FALLBACK and not path.startswith(RESULTS))
+        names = sorted(path for path in stored if path != FALLBACK and not path.startswith((RESULTS, ONCE_HASHES)))
         found = [self._decode(name, stored) for name in names]
         self._settings = settings
         self._last_number = 0
@@ -198,6 +197,7 @@ class RememberedCalls:
         self._fallback = {call_hash: RecordedEnding("returned") for call_hash in hashes_in(stored.get(FALLBACK, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
+        self._once_hashes = OnceHashes(stored)
         self._inline_bytes = inline_result_bytes()
         self._unwritten_large_hashes = deque(self._fallback, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
@@ -266,7 +266,7 @@ class RememberedCalls:
             if found is not None:
                 return found
         found = self._endings.get(call_id)
-        if found is None and call_id in self._large_calls:
+        if found is None and (call_id in self._once_hashes or call_id in self._large_calls):
             return RecordedEnding("returned")
         return found
 
@@ -278,6 +278,7 @@ class RememberedCalls:
         update = RecordsUpdate(endings=endings, forgotten=self._records_to_forget(age_ms, len(endings)))
         # A call that is still open must stay remembered, so a copy of its partial ending moves into a new record.
         still_open = {}
+        once_ids = []
         for record in update.forgotten:
             update.changes[record.name] = MISSING
             for call_id, ending in record.endings.items():
@@ -285,6 +286,11 @@ class RememberedCalls:
                     update.dropped_results.append(ending)
                 if call_id in self._open_endings:
                     still_open[call_id] = replace(self._open_endings[call_id])
+                if ending.once_fingerprint is not None:
+                    once_ids.append(call_id)
+        if once_ids:
+            update.once_hashes = self._once_hashes.prepare(once_ids)
+            update.changes |= {path: Expiring(page, ONCE_TTL_S) for path, page in update.once_hashes.items()}
         # The new results have the first claim on `keep_bytes`. If they take 3 MB of 10, `_drop_results` then deletes
         # old results until the other old ones fit into 7 MB.
         free_bytes = self._settings.keep_bytes
@@ -376,9 +382,9 @@ class RememberedCalls:
                 update.changes[path] = MISSING
 
     def prepare_for_full_store(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
-        """Returns an update that takes little space: it only writes the ids' hashes into the fallback key. If the calls
-        are too many, the update has records without results instead, because the fallback key would soon push their
-        hashes out."""
+        """Returns an update that takes little space: it only writes the ids' hashes into the fallback key. That key
+        pushes old hashes out. So if the calls are too many, or one is a `once` call, which a caller may repeat much
+        later, the update has records without results instead."""
         without_results = {call_id: replace(ending, data=None) for call_id, ending in endings.items()}
         newest: dict[bytes, RecordedEnding] = {}
         # Open calls that are in the fallback key become its newest entries, so they are not pushed out. The other open
@@ -390,7 +396,8 @@ class RememberedCalls:
         for call_id, ending in without_results.items():
             if not ending.is_resumable:
                 newest[hash_of(call_id)] = ending
-        if len(newest) > FALLBACK_HASHES_MAX // 2:
+        has_once_call = any(ending.once_fingerprint is not None for ending in endings.values())
+        if has_once_call or len(newest) > FALLBACK_HASHES_MAX // 2:
             return replace(self.prepare(without_results, now_s), is_for_full_store=True)
         older = [(call_hash, ending) for call_hash, ending in self._fallback.items() if call_hash not in newest]
         fallback = dict([*older, *newest.items()][-FALLBACK_HASHES_MAX:])
@@ -406,6 +413,7 @@ class RememberedCalls:
             self._separate_bytes -= self._separate_results.pop(ending)
             ending.data = None
             ending.paths = ()
+        self._once_hashes.apply(update.once_hashes)
         for record in update.forgotten:
             self._queue_of(record).drop_oldest()
             for call_id, ending in record.endings.items():
@@ -429,30 +437,6 @@ class RememberedCalls:
             # `find` asks the fallback key first, so that key must not hide a newer record of the same call.
             if update.added and self._fallback and hash_of(call_id) in self._fallback:
                 self._fallback[hash_of(call_id)] = self._endings[call_id]
-
-    def warn_of_forgotten_ids(self, update: RecordsUpdate, class_name: str, now_s: float) -> None:
-        """Warns if the update has removed the last trace of a recent `once` id. Call this after `apply`."""
-        for record in update.forgotten:
-            if self._is_recent(record, now_s) and self._has_lost_once_id(record):
-                warn_of_frequent_event(
-                    "an object of %s has forgotten the id of a @kv.once call from the last ten minutes, because it "
-                    "keeps only %s ids. A repeat of that call would take effect again, and so would every call of a "
-                    "repeated job: set keep_calls in kv.durable above the number of @kv.once calls that one object "
-                    "can get between a call and its last repeat",
-                    class_name,
-                    f"{self._settings.keep_calls:,}",
-                )
-                return
-
-    def _is_recent(self, record: CallsRecord, now_s: float) -> bool:
-        elapsed_s = (self._age_ms(now_s) - record.age_ms) / 1000
-        if record.start_ms != self._start_ms:
-            elapsed_s += self._uncounted_s
-        return elapsed_s < RECENT_S
-
-    def _has_lost_once_id(self, record: CallsRecord) -> bool:
-        once_ids = (call_id for call_id, ending in record.endings.items() if ending.once_fingerprint is not None)
-        return any(self.find(call_id) is None for call_id in once_ids)
 
     def _keep(self, record: CallsRecord, until_ms: float) -> None:
         """Keeps the record at least until that age."""

@@ -24,8 +24,6 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 
 WARNINGS_MAX: Final = 1000
 """The most warnings that one process logs and remembers."""
-REPEAT_S: Final = 600.0
-"""The least seconds between two lines of `warn_of_frequent_event` with the same message."""
 
 RESUME: Final = (
     "mark the method with @kv.resumable, so that Ray's retry starts it again on the saved state, and in __setstate__ "
@@ -84,13 +82,6 @@ def warn_of_event(message: str, *details: object) -> None:
     """Like `log_error`, for a warning."""
     LOG.warning(message, *details)
     renew_event(message, *details)
-
-
-def warn_of_frequent_event(message: str, *details: object) -> None:
-    """Like `warn_of_event`, but does nothing if this process has logged that message within `REPEAT_S`."""
-    last = FOR_DOCTOR.get(_hash_of(message))
-    if last is None or time.time() - last.time_s >= REPEAT_S:
-        warn_of_event(message, *details)
 
 
 def renew_event(message: str, *details: object) -> None:

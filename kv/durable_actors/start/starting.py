@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance,
 from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.layout import DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
+from raft_actors.kv.durable_actors.layout import BUNDLED_FORMAT, DELETE_IF_UNUSED, FORMAT, ActorManifest, Changes
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.process.advice import LOG, warn_of_event
 from raft_actors.kv.durable_actors.process.placement_groups import InitGroups
@@ -422,7 +422,7 @@ class ObjectBuilder:
         """Returns the manifest for step 5. Its field `initial` has hashes of the values that `__init__` has set, by
         which a later start notices that its own `__init__` sets other values."""
         initial = created.initial(old, self._settings)
-        number = max(old.format, FORMAT)  # a state with bundles keeps its higher number
+        number = BUNDLED_FORMAT if old.is_bundled else FORMAT
         return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=number)
 
     def _write_start(

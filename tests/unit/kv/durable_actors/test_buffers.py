@@ -129,7 +129,7 @@ def test_a_start_raises_the_format_before_any_call(is_full: bool, rig: DurableRi
         store.set_quota(1)
         rig.writes.extend([passes, full])
     box()
-    assert (store.get(MANIFEST)["format"], box().kept()) == (5, 1)
+    assert (store.get(MANIFEST)["format"], box().kept()) == (7, 1)
 
 
 def test_a_bulk_of_entries_is_one_commit_of_few_keys(rig: DurableRig, store: kv.Client) -> None:

@@ -97,7 +97,7 @@ class Ann:
         """A durable actor stores its state as the entities of release 2.1 did."""
         durable_chat(key="actor")().change(turns)
         kv.admin.copy_durable(self.store, "actor", ANN)
-        assert (self.format, self.bundles()) == (5, {})
+        assert (self.format, self.bundles()) == (7, {})
 
     @property
     def format(self) -> int:
@@ -266,22 +266,22 @@ def test_a_store_with_a_low_limit_on_values_gets_no_bundles() -> None:
 # -- the format -------------------------------------------------------------------------------------------------------
 
 
-def test_format_6_comes_with_the_first_bundle_and_a_counter_has_neither(ann: Ann) -> None:
+def test_format_8_comes_with_the_first_bundle_and_a_counter_has_neither(ann: Ann) -> None:
     ann.change(count=1)
     ann.sleep()
     ann.change(count=2)
-    assert (ann.format, ann.bundles()) == (5, {})
+    assert (ann.format, ann.bundles()) == (7, {})
     ann.change(texts(3))
-    assert (ann.format, list(ann.stored())) == (6, ["b/0", "b/1"])
+    assert (ann.format, list(ann.stored())) == (8, ["b/0", "b/1"])
     ann.sleep()
-    assert (ann.call("read")["count"], ann.format) == (2, 6)
+    assert (ann.call("read")["count"], ann.format) == (2, 8)
 
 
 def test_a_rejected_first_bundle_leaves_the_format_alone(ann: Ann) -> None:
     ann.change(count=1)
     with ann.in_a_full_store(), pytest.raises(kv.StoreFull):
         ann.change(texts(50))
-    assert (ann.call("read")["turns"], ann.format, ann.bundles()) == ({}, 5, {})
+    assert (ann.call("read")["turns"], ann.format, ann.bundles()) == ({}, 7, {})
 
 
 @pytest.mark.parametrize("keys_max", [9000, 20], ids=["one commit", "staged"])
@@ -292,7 +292,7 @@ def test_a_waking_converts_an_old_state_even_in_a_full_store(
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", keys_max)
     with ann.in_a_full_store():
         assert ann.call("read")["turns"] == texts(64)
-    assert (ann.format, list(ann.stored())) == (6, ["b/0", "b/1", "b/2"])
+    assert (ann.format, list(ann.stored())) == (8, ["b/0", "b/1", "b/2"])
     assert list(ann.bundles()["b/1"]) == [f"t/0/{number:x}" for number in range(32)]
 
 
@@ -306,10 +306,10 @@ def test_a_state_without_space_for_its_conversion_can_shrink_and_is_converted_la
     ann.store.put("ballast", bytes(10**6))
     ann.store.set_quota(ann.store.quota().state_bytes)
     ann.change({0: None})
-    assert (ann.format, ann.bundles()) == (5, {})
+    assert (ann.format, ann.bundles()) == (7, {})
     ann.store.delete("ballast")
     ann.sleep()
-    assert (len(ann.call("read")["turns"]), ann.format) == (199, 6)
+    assert (len(ann.call("read")["turns"]), ann.format) == (199, 8)
 
 
 def test_a_durable_actor_continues_from_the_copy_of_an_entity(ann: Ann) -> None:
@@ -318,7 +318,7 @@ def test_a_durable_actor_continues_from_the_copy_of_an_entity(ann: Ann) -> None:
     kv.admin.copy_durable(ann.store, ANN, "actor")
     durable_chat(key="actor")().change({0: "new"})
     assert durable_chat(key="actor")().read()["turns"] == texts(10) | {0: "new"}
-    assert ann.store.get(ActorKeys("actor").manifest)["format"] == 6
+    assert ann.store.get(ActorKeys("actor").manifest)["format"] == 8
 
 
 # -- a full store -----------------------------------------------------------------------------------------------------
@@ -389,7 +389,7 @@ def test_what_a_waking_could_not_write_does_not_block_a_removal(ann: Ann) -> Non
     ann.sleep()
     with ann.in_a_full_store():
         ann.change({0: None})
-    assert (len(kv.read_durable(ann.store, ANN)["turns"]), ann.format) == (9, 6)
+    assert (len(kv.read_durable(ann.store, ANN)["turns"]), ann.format) == (9, 8)
 
 
 # -- readers ----------------------------------------------------------------------------------------------------------
@@ -425,7 +425,7 @@ def test_a_migration_reads_and_writes_bundles(ann: Ann, is_bundled: bool) -> Non
     ann.chats = kv.entities(durable_chat(version=2, migrate=migrate), "chats", replace=True)
     state = ann.call("read")
     assert (state["first"], len(state["turns"])) == (text(500), 9)
-    assert (kv.read_durable(ann.store, ANN), ann.format, ann.store.get(KEYS.manifest)["version"]) == (state, 6, 2)
+    assert (kv.read_durable(ann.store, ANN), ann.format, ann.store.get(KEYS.manifest)["version"]) == (state, 8, 2)
 
 
 def packed(contents: object) -> bytes:
@@ -482,7 +482,7 @@ def test_bundles_follow_a_commit_of_unknown_outcome(ann: Ann, commits: Commits, 
     ann.change(texts(5, size))
     assert not commits.faults
     ann.change({0: "new"})
-    assert (kv.read_durable(ann.store, ANN)["turns"], ann.format) == (texts(5, size) | {0: "new"}, 6)
+    assert (kv.read_durable(ann.store, ANN)["turns"], ann.format) == (texts(5, size) | {0: "new"}, 8)
 
 
 def random_value(draw: random.Random) -> Any:
@@ -542,7 +542,7 @@ def test_random_changes_and_faults_leave_the_state_of_a_plain_dict(
             change()
         assert kv.read_durable(ann.store, ANN) == model
         assert kv.list_durable(ann.store, ANN)[0].fields == tuple(sorted(model))
-        assert ann.format == (6 if ann.bundles() else 5)
-    assert (ann.call("read"), ann.format) == (model, 6)
+        assert ann.format == (8 if ann.bundles() else 7)
+    assert (ann.call("read"), ann.format) == (model, 8)
     assert 0 < rejections < events.count("full")
     assert any(key.endswith("staged/marker") for key in commits.written)

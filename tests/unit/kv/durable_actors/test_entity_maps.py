@@ -347,11 +347,8 @@ def test_a_once_id_applies_once_across_maps_and_calls(cls: type) -> None:
     assert diaries["ann"].write_once.remote(2, "b").result(LONG_S) == lines_of(diaries) == ["a", "b"]
 
 
-@pytest.mark.parametrize(("keep_calls", "warning_count"), [(500, 1), (1201, 0)])
-def test_a_job_with_more_rows_than_keep_calls_is_warned_of_and_raising_it_helps(
-    keep_calls: int, warning_count: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    @kv.durable(keep_calls=keep_calls)
+def test_a_repeated_job_with_more_rows_than_keep_calls_takes_effect_once() -> None:
+    @kv.durable(keep_calls=500)
     class Total:
         def __init__(self, name: str) -> None:
             self.total = 0
@@ -363,10 +360,10 @@ def test_a_job_with_more_rows_than_keep_calls_is_warned_of_and_raising_it_helps(
 
     row_count = 1200
     totals = start(Total)
-    for _ in range(2):
-        *_, total = totals.map("add", ["ann"] * row_count, range(row_count))
-    assert caplog.text.count("an object of Total has forgotten the id of a @kv.once call") == warning_count
-    assert total == row_count * (1 + warning_count)
+    totals.map("add", ["ann"] * row_count, range(row_count))
+    again = totals.map("add", ["ann"] * row_count, range(row_count), return_exceptions=True)
+    assert (type(again[0]), again[-500:]) == (kv.Interrupted, list(range(701, 1201)))
+    assert totals.to_frame("total").total.sum() == row_count
 
 
 # -- errors -----------------------------------------------------------------------------------------------------------

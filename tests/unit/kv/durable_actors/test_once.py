@@ -6,7 +6,6 @@ make a call under a Ray task id. A fault in `rig.writes` strikes the next commit
 
 from __future__ import annotations
 
-import itertools
 import threading
 import time
 import uuid
@@ -29,7 +28,6 @@ from raft_actors import UnknownStore, kv
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit import committer
 from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
-from raft_actors.kv.durable_actors.process import advice
 from raft_actors.kv.durable_actors.start import starting
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
@@ -122,41 +120,6 @@ def test_a_once_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> N
     assert counter.finish(1, "7") == 6
     with pytest.raises(kv.InvalidArgument, match="task is the id"):
         counter.finish(1, None)
-
-
-def test_only_a_recent_once_id_is_warned_of_and_only_every_ten_minutes(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    @kv.durable(key="it", transient=("runs",), keep_calls=1, keep_after_start_s=0)
-    class Forgetful(Counter):
-        pass
-
-    clock = SimpleNamespace(now_s=time.time())
-    fake_time = SimpleNamespace(monotonic=lambda: clock.now_s, time=lambda: clock.now_s)
-    for module in (committer, starting, advice):
-        monkeypatch.setattr(module, "time", fake_time)
-    for module in (committer, starting):
-        monkeypatch.setattr(module, "time_of_day_s", lambda _: int(clock.now_s))
-    tasks = itertools.count()
-
-    def warnings_after(counter: Counter, *pauses_s: float) -> int:
-        for pause_s in pauses_s:
-            clock.now_s += pause_s
-            counter.finish(1, next(tasks))
-        return caplog.text.count("has forgotten the id")
-
-    counter = Forgetful()
-    for name in "abcd":  # Ray's task ids are forgotten young by every busy actor
-        call(name, counter.add)
-    assert warnings_after(counter, 0, 601, 601, 601, 0) == 0
-    clock.now_s += 86_400  # the actor is down, which does not count as its age
-    counter = Forgetful()
-    assert warnings_after(counter, 0, 0) == 0
-    assert warnings_after(counter, 0) == 1
-    assert warnings_after(counter, 0, 0, 300, 0, 0) == 1
-    assert warnings_after(counter, 300, 0, 0) == 2
-    [warning] = advice.FOR_DOCTOR.values()
-    assert warning.is_event  # so `doctor` drops it after an hour
 
 
 def test_a_once_id_with_other_arguments_is_rejected() -> None:

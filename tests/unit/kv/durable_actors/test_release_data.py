@@ -45,5 +45,5 @@ def test_old_durable_states_keep_their_values_in_bundles(release: str, tmp_path:
         kv.admin.copy_durable(kv_store, state.key, target)
         heirs = kv.entities(kv.durable(type(state.class_name, (Heir,), {})), state.key)
         heirs["heir"].keep.remote("word " * 500).result(LONG_S)
-        assert kv_store.get(ActorKeys(target).manifest)["format"] == 6
+        assert kv_store.get(ActorKeys(target).manifest)["format"] == 8
         assert read(target) == read(state.key) | {"text": "word " * 500}

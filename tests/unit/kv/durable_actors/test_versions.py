@@ -402,7 +402,7 @@ def test_a_newer_format_is_rejected_and_unknown_fields_are_ignored(store: kv.Cli
     manifest = store.get(".durable/actors/it")
     unreserved(store).put(".durable/actors/it", manifest | {"later": 1})
     assert First().add("y") == 2
-    for value, error in (({"format": 7}, IncompatibleVersion), (manifest | {"initial": 1}, kv.errors.ValueUnreadable)):
+    for value, error in (({"format": 9}, IncompatibleVersion), (manifest | {"initial": 1}, kv.errors.ValueUnreadable)):
         unreserved(store).put(".durable/actors/it", value)
         for use in (First().add, lambda: kv.read_durable(store, "it"), lambda: kv.list_durable(store)):
             with pytest.raises(error):
