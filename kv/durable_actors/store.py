@@ -318,7 +318,7 @@ class EncodedCommit:
             conditions.append((ConditionKind.RANGE_IS, prefix, Scanned(None, None, key_count=0, newest=0)))
         request = store._requests.commit_encoded(
             conditions, self.changes, otherwise={}, found={}, leases={}, ttls_ms=self.ttls_ms
-        )
+        ).fenced(None)
         return store._calls.wait(store._requests.overdrawing(request, may_overdraw=may_overdraw))
 
 

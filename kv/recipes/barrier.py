@@ -28,7 +28,7 @@ from raft_actors.kv.protocol import lease_requests, name_requests
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, ContenderRole
 from raft_actors.kv.protocol.names import NameKind
-from raft_actors.kv.protocol.requests import StoreRequest
+from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import AsyncWithSettings, WithSettings, spanned
 from raft_actors.kv.recipes.lease import HeldLease
@@ -168,27 +168,37 @@ class Barrier(_Barrier, WithSettings):
 
     @blocking
     @checked()
-    async def configure(self, *, parties: int, timeout_s: float | UseDefault | None = USE_DEFAULT) -> None:
+    async def configure(
+        self,
+        *,
+        parties: int,
+        fence: LeaseToken | UseDefault | None = USE_DEFAULT,
+        timeout_s: float | UseDefault | None = USE_DEFAULT,
+    ) -> None:
         """Changes the number of parties for all callers, including those that wait now. It is stored until `delete`.
 
         Args:
             parties: The number of callers that must arrive from now on.
+            fence: A further lock, permit or claim that must still be held, or None for no fence. See `Client.put`.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
-        await self._configure(timeout_s, parties=parties)
+        await self._configure(fence, timeout_s, parties=parties)
 
     @blocking
     @checked()
-    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
+    def delete(
+        self, *, fence: LeaseToken | UseDefault | None = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
+    ) -> TimedRequest[bool]:
         """Deletes the stored number of parties. The next caller that passes `parties` sets it. Waiting parties remain.
 
         Args:
+            fence: A further lock, permit or claim that must still be held, or None for no fence. See `Client.put`.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
 
         Returns:
             Whether the store had a number of parties for this barrier.
         """
-        return name_requests.forget(self._kind, self._name), timeout_s
+        return name_requests.forget(self._kind, self._name).fenced(fence), timeout_s
 
 
 class AsyncBarrier(_Barrier, AsyncWithSettings):

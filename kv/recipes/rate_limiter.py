@@ -41,6 +41,7 @@ from raft_actors.kv.calls import NEVER, POLL_S, Late, LoopWaiter, Mailbox, Store
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
+from raft_actors.kv.protocol.requests import LeaseToken
 from raft_actors.kv.recipes.handle import AsyncWithSettings, NamedHandle, WithSettings, spanned
 
 ASK_AGAIN_S: Final = 1.0
@@ -419,6 +420,7 @@ class RateLimiter(_RateLimiter, WithSettings):
         *,
         per_s: float | None = None,
         burst: int | None = None,
+        fence: LeaseToken | UseDefault | None = USE_DEFAULT,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
     ) -> None:
         """Changes the settings for all callers. They are stored until `delete`. The change adds no tokens.
@@ -426,22 +428,26 @@ class RateLimiter(_RateLimiter, WithSettings):
         Args:
             per_s: The new number of tokens per second.
             burst: The new maximum number of tokens that the limiter holds.
+            fence: A further lock, permit or claim that must still be held, or None for no fence. See `Client.put`.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
         """
-        await self._configure(timeout_s, per_s=per_s, burst=burst)
+        await self._configure(fence, timeout_s, per_s=per_s, burst=burst)
 
     @blocking
     @checked()
-    def delete(self, *, timeout_s: float | UseDefault | None = USE_DEFAULT) -> TimedRequest[bool]:
+    def delete(
+        self, *, fence: LeaseToken | UseDefault | None = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
+    ) -> TimedRequest[bool]:
         """Deletes the limiter from the store. The next `take` creates a full one, with its own object's settings.
 
         Args:
+            fence: A further lock, permit or claim that must still be held, or None for no fence. See `Client.put`.
             timeout_s: Timeout in seconds, or None for no limit. Defaults to the client's timeout.
 
         Returns:
             Whether the store had the limiter.
         """
-        return name_requests.forget(self._kind, self._name), timeout_s
+        return name_requests.forget(self._kind, self._name).fenced(fence), timeout_s
 
 
 class AsyncRateLimiter(_RateLimiter, AsyncWithSettings):

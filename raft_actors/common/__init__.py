@@ -5,6 +5,7 @@ clock.py          the machine's clocks, and the interfaces through which a simul
 closing.py        the base class of objects that a `with` block closes
 command_line.py   argument types for numbers and paths on a command line
 failures.py       tracks the errors that repeat in a retry loop
+generators.py     finds the generators that are running the calling code
 preflight.py      checks that a node has the system calls that members need
 process.py        keeps a process's pauses short and its memory small
 retry.py          exponential backoff

@@ -4,8 +4,7 @@ A member needs only the time, from a `Clock`. A client also waits and starts thr
 Leases are timed by a second clock, which keeps running while the machine is suspended. A `TimeLimit` is a
 deadline on any clock.
 
-Threads that wait for each other with a timeout use a `Wakeup` or a `TimedQueue`. A `queue.SimpleQueue` does not suit
-them: in Python 3.11, its `get` can wait far beyond its timeout.
+Threads that wait for each other with a timeout use a `Wakeup` or a `TimedQueue`.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -282,7 +282,8 @@ class _Thread:
 
     def __init__(self, name: str, step: Step) -> None:
         self._wakeup = Wakeup()
-        self._thread = threading.Thread(target=self._run, args=(step,), name=name, daemon=True)
+        # An empty context, or the thread could inherit the locks and spans of the code that happens to start it.
+        self._thread = threading.Thread(target=self._run, args=(step,), name=name, daemon=True, context=Context())
         self._thread.start()
 
     @property

@@ -164,6 +164,6 @@ class ScenarioRunner:
             self._store.delete_prefix(initial, fence=None)
         for named in self._store.names():
             if named.kind == "queue":
-                self._store.queue(named.name).delete()
+                self._store.queue(named.name).delete(fence=None)
         if self._store.names() or self._store.quota() != self._when_empty:
             self._start_store()

@@ -32,7 +32,7 @@ def test_a_lost_lock_rejects_no_start_commit_or_deletion(kv_store: kv.Client) ->
         tickets = Tickets()
         tickets.take()
         tickets.take_and_announce()
-        assert kv_store.queue("announced").get_nowait() == 2
+        assert kv_store.queue("announced").get_nowait(fence=None) == 2
         [saved] = kv.list_durable(kv_store)
         kv.admin.copy_durable(kv_store, saved.key, "copy")
         kv.delete_durable(kv_store, "copy")

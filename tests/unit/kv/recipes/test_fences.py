@@ -125,19 +125,20 @@ class TestALostLock:
     def test_leaves_reads_acks_releases_and_other_threads_alone(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
         jobs.put_nowait_batch([1, 2])
+        job = jobs.claim()
         with lost_block(store.lock("x"), lambda held: revoke(store, held)), ThreadPoolExecutor(1) as thread:
             thread.submit(store.put, "a", 1).result()
             store.lock("y").acquire().release()
-            jobs.claim().ack()
-            assert (jobs.get(), store.get("a"), store.lock("y").locked()) == (2, 1, False)
+            job.ack()
+            assert (jobs.qsize(), store.get("a"), store.lock("y").locked()) == (1, 1, False)
 
-    def test_of_a_larger_semaphore_a_claim_a_lease_or_a_bare_acquire_rejects_nothing(self, store: kv.Client) -> None:
+    def test_of_a_larger_semaphore_a_claim_or_a_lease_rejects_nothing(self, store: kv.Client) -> None:
         store.queue("jobs").put(1)
         for holder in (store.semaphore("x", permits=2), store.queue("jobs").claim(), store.lease()):
             with suppress(kv.LeaseEnded), holder as held:
                 revoke(store, held)
                 store.counter("n").add()
-        revoke(store, store.lock("y").acquire())
+        revoke(store, store.semaphore("y", permits=2).acquire())
         assert store.counter("n").add() == 4
 
 

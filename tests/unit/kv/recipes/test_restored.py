@@ -60,7 +60,7 @@ class TestAHolder:
         self, store: kv.Client, held: Any, clocks: Clocks, other: str
     ) -> None:
         with pytest.raises(GrantsPaused):
-            store.lock("y").try_acquire() if other == "lock" else store.queue("jobs").claim(timeout_s=0)
+            store.lock("y").try_acquire() if other == "lock" else store.queue("jobs").claim(fence=None, timeout_s=0)
         clocks.pass_time(renewal.POLL_S)
         until(lambda: not held.alive)
 

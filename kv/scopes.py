@@ -1,0 +1,205 @@
+"""Decides which locks fence a request. `Calls` adds those fences, and the store checks them as it applies the command.
+
+From its grant to its release, a lock fences every change that its holder makes. The holder is the thread, task or
+generator that took the lock, with the asyncio tasks that inherit its context. So a lock's `Scope` is kept in the
+context (`contextvars`), and under the generators that were running at the grant (raft_actors/common/generators.py).
+
+                                    a `with` block    `acquire`
+    the clients that it fences      all of its store  its own: a Ray worker runs later tasks in the same context
+    a call that passes `fence=`     is fenced too     is not: its caller may hold many locks, and names the right one
+    a task that outlives the loss   stays fenced      is fenced until the release
+
+There is no mutex, because a signal handler or a finalizer may write, acquire or release.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Iterable
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakKeyDictionary
+
+from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.common.generators import ByGenerator, is_stream, running_generators
+from raft_actors.kv.errors import LeaseEnded
+from raft_actors.kv.protocol.requests import Fence, LeaseToken
+
+log = logging.getLogger(__name__)
+
+WARNINGS_MAX: Final = 100
+"""How many locks a process warns of. A program may have a lock for each user."""
+
+
+class _Client(Protocol):
+    """What a scope needs of `Calls` (calls.py)."""
+
+    is_closed: bool
+
+    @property
+    def store_key(self) -> tuple[Hashable, str]: ...
+
+
+class Scope(LeaseToken):
+    """An exclusive permit, as the fence of the code that has taken it. `held` is its `HeldLease` (recipes/lease.py)."""
+
+    def __init__(self, held: Any, *, is_block: bool) -> None:
+        super().__init__(held.leases.group, held.id)
+        self.held: Final = held
+        self.is_block: Final = is_block
+        self.calls: Final[_Client] = held.leases.calls
+        self.lock: Final = self.calls.store_key, held.name
+        self.owner_id: int | None = None
+        """The `id` of what must end the block: the frame with its `with` statement, or its exit stack."""
+        self.generators = running_generators()
+        self._writes = held.writes
+        self._is_void = False
+        _IN_GENERATORS.attach(self, self.generators)
+
+    @property
+    def applies(self) -> bool:
+        """True until the holder begins to release the lock. For a block, also permanently if the lock was lost."""
+        held = self.held
+        if not self.is_block:
+            return not (held.needs_no_release or self._is_void or self.calls.is_closed)
+        return not self._is_void and (not (held.is_given_up or held.is_released) or held.loss() is not None)
+
+    def leave_generators(self) -> None:
+        generators, self.generators = self.generators, []
+        _IN_GENERATORS.detach(self, generators)
+
+    def end(self) -> None:
+        """Ends the fence in every context."""
+        self._is_void = True
+        self.leave_generators()
+        if (newest := _ACQUIRED.get()) is not None and newest.scope is self:
+            _ACQUIRED.set(newest.older)
+
+    def _require_alive(self) -> None:
+        """Leaves an overdue lock to the store's judgement: the lock may have outlasted an outage."""
+        if not self.held.should_renew():
+            raise self._lost()
+
+    def _not_held(self) -> LeaseEnded:
+        """Returns the class that a block's end raises too, so that one `except LeaseEnded` covers the block."""
+        self.held.mark_rejected()
+        return self._lost()
+
+    def _lost(self) -> LeaseEnded:
+        origin, end = (
+            ("the enclosing `with` block", "leave the block") if self.is_block else ("acquire()", "release it")
+        )
+        error: LeaseEnded = self.held.ended_error(
+            f"the lock {self.held.name!r} of {origin}, under which this call or its task began, is no longer held, so "
+            f"nothing was written: {end} and acquire the lock again, or pass fence=None to a write that does not need "
+            "the lock"
+        )
+        return error
+
+
+class _Link(NamedTuple):
+    """The scopes of `acquire` form a linked list, so that a task collects any number of permits in linear time."""
+
+    scope: Scope
+    older: _Link | None
+    spare: int
+    """How many links may be added before the released ones are removed."""
+
+
+_BLOCKS: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("blocks of locks", default=())
+_ACQUIRED: Final[ContextVar[_Link | None]] = ContextVar("acquired locks", default=None)
+_IN_GENERATORS: Final = ByGenerator[Scope]()
+_warned: Final = WeakKeyDictionary[object, set[Hashable]]()
+"""The locks that `Block.close` has warned of, by renewer: each process has one, and so has each test's store."""
+
+
+def any_exist() -> bool:
+    """A quick check. If it is False, no lock fences the calling code."""
+    return bool(_BLOCKS.get() or _ACQUIRED.get() or _IN_GENERATORS)
+
+
+def of_call(calls: _Client, fence: Fence) -> list[Scope]:
+    """Returns the locks under which the calling code makes a call with this `fence=`. One may be listed twice."""
+    store_key, found = calls.store_key, list[Scope]()
+    in_context = [*_BLOCKS.get(), *_acquired()] if fence is USE_DEFAULT and _ACQUIRED.get() else _BLOCKS.get()
+    for scopes in (in_context, _IN_GENERATORS.running()) if _IN_GENERATORS else (in_context,):
+        own = [
+            scope
+            for scope in scopes
+            if (scope.lock[0] == store_key if scope.is_block else scope.calls is calls and fence is USE_DEFAULT)
+            and scope.applies
+        ]
+        found += own if len(own) < 2 else _without_superseded(own)
+    return found
+
+
+def _without_superseded(scopes: list[Scope]) -> Iterable[Scope]:
+    """Leaves out a lost lock that the same code has taken again, unless it is still in that lock's block."""
+    newest = {scope.lock: scope.id for scope in sorted(scopes, key=lambda scope: scope.id)}
+    return (scope for scope in scopes if scope.id == newest[scope.lock] or scope.held.is_in_block)
+
+
+def open_acquired(held: Any) -> Scope:
+    """Makes the permit fence the calling code, until its release."""
+    if (older := _ACQUIRED.get()) is not None and not older.spare:
+        _relink(_acquired())
+        older = _ACQUIRED.get()
+    scope = Scope(held, is_block=False)
+    _ACQUIRED.set(_Link(scope, older, 0 if older is None else older.spare - 1))
+    return scope
+
+
+def _acquired() -> list[Scope]:
+    """Returns this context's scopes of `acquire`, newest first, and forgets those that were released."""
+    scopes, link = [], _ACQUIRED.get()
+    while link is not None:
+        scopes.append(link.scope)
+        link = link.older
+    if len(live := [scope for scope in scopes if scope.applies]) < len(scopes):
+        _relink(live)
+    return live
+
+
+def _relink(scopes: list[Scope]) -> None:
+    link = None
+    for count, scope in enumerate(reversed(scopes), 1):
+        link = _Link(scope, link, count)
+    _ACQUIRED.set(link)
+
+
+class Block:
+    """Makes a permit fence the calling code, until `close`.
+
+    Only the user's permit refers to this object. Its token keeps the context alive, and with that perhaps the generator
+    whose garbage collection would end the block.
+    """
+
+    def __init__(self, held: Any) -> None:
+        self.scope: Final = Scope(held, is_block=True)
+        self._is_in_stream = any(map(is_stream, self.scope.generators))
+        # A task that has outlived a lost block is no longer fenced by it once it has the same lock itself.
+        enclosing = (s for s in _BLOCKS.get() if s.applies and (s.lock != self.scope.lock or s.held.is_in_block))
+        self._token = _BLOCKS.set((*enclosing, self.scope))
+
+    def close(self, *, was_passed: bool) -> None:
+        """Ends the fence for the block's own code. `was_passed`: whether a call has got the permit as `fence=`."""
+        scope, blocks = self.scope, _BLOCKS.get()
+        scope.leave_generators()
+        try:
+            _BLOCKS.reset(self._token)
+        except ValueError:  # the block began in another context, whose later writes must not be rejected forever
+            scope.end()
+            if not (was_passed or self._is_in_stream or scope in blocks):
+                _warn_once(scope)
+        _BLOCKS.set(tuple(each for each in blocks if each is not scope))
+
+
+def _warn_once(scope: Scope) -> None:
+    warned, lock = _warned.setdefault(scope.held.renewer, set()), (scope.group, scope.held.name)
+    if lock not in warned and len(warned) < WARNINGS_MAX:
+        warned.add(lock)
+        log.warning(
+            "a block of the lock %r was entered by one task or thread for another, whose writes it has not fenced: "
+            "pass its permit to each write as fence=, or enter the block in the code that writes",
+            scope.held.name,
+        )

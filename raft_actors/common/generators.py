@@ -1,0 +1,70 @@
+"""Finds the generators that are running the calling code, so that a block in a generator can follow it.
+
+A generator has no context (`contextvars`) of its own. Each step uses the context of its caller, and a web server may
+run each step in another thread or task. So locks and spans also attach themselves to the generator's frame, and later
+calls look for that frame on their stack. Unlike the generator, its frame can be kept without keeping it alive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import Iterable
+from types import FrameType
+from typing import Final
+
+_GENERATOR: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
+"""The functions that run a generator up to its `yield` to begin a block. The last one is pytest's."""
+
+
+def own_frames() -> list[FrameType]:
+    """Returns the caller's stack, innermost first. That of an asyncio task leaves out what runs its event loop."""
+    task = asyncio._get_running_loop() and asyncio.current_task()
+    root = getattr(task.get_coro(), "cr_frame", None) if task else None
+    frames, frame = list[FrameType](), sys._getframe().f_back
+    while frame is not None:
+        frames.append(frame)
+        frame = None if frame is root else frame.f_back
+    return frames
+
+
+def running_generators() -> list[FrameType]:
+    """Returns the frames of the generators that this thread or task is in, innermost first."""
+    return [frame for frame in own_frames() if frame.f_code.co_flags & _GENERATOR]
+
+
+def is_stream(generator: FrameType) -> bool:
+    """Whether a running generator yields items to a consumer. A `@contextmanager` yields to the body of a block."""
+    return generator.f_back is None or generator.f_back.f_code.co_name not in _ENTERING
+
+
+def is_entering(frame: FrameType) -> bool:
+    """Whether a running frame begins a block for its caller."""
+    return frame.f_code.co_name in _ENTERING or bool(frame.f_code.co_flags & _GENERATOR and not is_stream(frame))
+
+
+class ByGenerator[T](dict[FrameType, dict[T, None]]):
+    """Items that belong to generators. Thread-safe without a mutex, because a finalizer may close a generator."""
+
+    def attach(self, item: T, generators: Iterable[FrameType]) -> None:
+        for frame in generators:
+            items = self.get(frame, {})
+            items[item] = None
+            self[frame] = items
+
+    def detach(self, item: T, generators: Iterable[FrameType]) -> None:
+        for frame in generators:
+            self.get(frame, {}).pop(item, None)
+            if frame in self and not self[frame]:  # without a call, so no other thread runs before the `del`
+                del self[frame]
+
+    def running(self) -> list[T]:
+        """Returns the items of all generators on this thread's stack, also below its event loop."""
+        found, frame = list[T](), sys._getframe().f_back if self else None
+        while frame is not None:
+            if frame in self:
+                found += self.get(frame, ())
+            frame = frame.f_back
+        return found
