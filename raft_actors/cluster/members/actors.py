@@ -63,7 +63,6 @@ from raft_actors.network.actors import (
     find_actor,
     in_fragments,
     members_with,
-    was_restarted,
 )
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import member_of, peer_name, server_name
@@ -389,9 +388,6 @@ class Actors:
     def any_exist(self) -> bool:
         """Whether any member has an actor now."""
         return bool(members_with_actors(self._options.group))
-
-    def was_keeper_restarted(self) -> bool:
-        return was_restarted()
 
     def describe(self) -> Descriptions:
         """Asks all peers for their descriptions; None for one that does not answer in time."""

@@ -34,7 +34,7 @@ CHANGING_STEPS: Final = frozenset({"acquire_ownership", "stage", "begin", "settl
 OTHER_STEPS: Final = frozenset({"probe", "any_passes", "preview", "activity"})
 RECORD_READS: Final = _calls(records="has_start read_recovery read_cluster read_settings")
 QUESTIONS: Final = RECORD_READS | _calls(
-    actors="refresh describe statuses membership has_quorum archive_of_peers was_keeper_restarted any_exist",
+    actors="refresh describe statuses membership has_quorum archive_of_peers any_exist",
     nodes="survey read_contents read_settings",
 )
 """Calls that change nothing, and on whose answers the keeper decides. A world may inject a fault before each."""

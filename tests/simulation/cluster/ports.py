@@ -285,9 +285,6 @@ class SimulatedActors(_Port):
     def any_exist(self) -> bool:
         return bool(self._ray.actors)
 
-    def was_keeper_restarted(self) -> bool:
-        return self._keeper.was_restarted
-
     def create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         if (state := self._misplaced.get(member_id)) is not None and state.pin.items() <= pin.items():
             return

@@ -60,7 +60,8 @@ class FakeActors:
         self.says: dict[MemberId, Any] = {}
         """The description of each peer; None for a silent peer."""
         self.states: dict[MemberId, ActorState] = {}
-        self.is_keeper_restarted = False
+        self.rows: dict[MemberId, Any] = {}
+        """The status of each peer that answers."""
         self.made: list[MemberId] = []
         self.ended: list[MemberId] = []
         self.handed: dict[MemberId, bytes] = {}
@@ -95,9 +96,6 @@ class FakeActors:
     def any_exist(self) -> bool:
         return False
 
-    def was_keeper_restarted(self) -> bool:
-        return self.is_keeper_restarted
-
     def describe(self) -> dict[MemberId, Any]:
         return {member_id: each for member_id, each in self.says.items() if member_id in self.peers}
 
@@ -108,7 +106,7 @@ class FakeActors:
         return {}
 
     def statuses(self, members: object) -> dict[MemberId, Any]:
-        return {}
+        return self.rows
 
     def archive_of_peers(self) -> None:
         """No peer answers."""

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.attachment import require_same_archive
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
+from raft_actors.storage.inspection import Holds
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
-from tests.unit.cluster.stepped import KeeperOnFakes
+from tests.unit.cluster.stepped import KeeperOnFakes, running
+from tests.unit.cluster.test_bootstrap import ALL, holding
 
 pytestmark = pytest.mark.quick
 
@@ -67,6 +71,43 @@ def test_the_keeper_creates_a_member_without_the_archive_only_if_asked(detach):
     keeper.nodes.reports = [NodeReport(node=RayNode(node_id="a", address="a", labels={}), found=(found,), problem=None)]
     assert isinstance(keeper.try_check(), ConfigError) is not detach
     assert keeper.actors.made == ([0] if detach else [])
+
+
+def found_on_a_node(keeper, archives):
+    """Shows the keeper these members' directories, each with the archive of its last start."""
+    found = tuple(
+        FoundDirectory(member_id=MemberId(each), directory_id=directory_id(each), empty=False, path="/d", archive=name)
+        for each, name in archives.items()
+    )
+    keeper.nodes.reports = [NodeReport(node=RayNode(node_id="a", address="a", labels={}), found=found, problem=None)]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_only_a_complete_start_is_not_checked_again_by_the_next_process_of_its_keeper(has_started):
+    crashed = KeeperOnFakes(options_of(1))
+    if has_started:
+        crashed.ports.records.write_start()
+    keeper = KeeperOnFakes(options_of(1), crashed.ports)
+    found_on_a_node(keeper, {0: A})
+    assert isinstance(keeper.try_check(), ConfigError) is not has_started
+    assert keeper.actors.made == ([0] if has_started else [])
+
+
+@pytest.mark.parametrize("knows_configuration", [False, True])
+@pytest.mark.parametrize(("running_last", "late_last"), [(OLD, NEW), (NEW, OLD), (None, OLD)])
+def test_a_directory_that_joins_the_start_late_is_checked_too(knows_configuration, running_last, late_last):
+    """Member 0 has no archive, and runs already. It has missed the start that added one, or member 1 has missed the
+    start that left it."""
+    keeper = KeeperOnFakes(options_of(3))
+    keeper.actors.listed = running(MemberId(0))
+    keeper.actors.says = {MemberId(0): holding(0, ALL) if knows_configuration else None}
+    if running_last is not None:
+        keeper.actors.rows = {0: {"state": "running", "last_term": running_last.term, "last_index": running_last.index}}
+    keeper.nodes.holds = Mock(spec=Holds, last=late_last, cluster=None)
+    found_on_a_node(keeper, {0: None, 1: A})
+    outcome = type(keeper.try_check()), keeper.actors.made, keeper.actors.ended
+    expected = {OLD: (ConfigError, [], [0]), NEW: (type(None), [1], []), None: (Undecided, [], [])}
+    assert outcome == expected[running_last]
 
 
 def test_a_directory_does_not_own_an_archive_that_another_cluster_has_taken(tmp_path):

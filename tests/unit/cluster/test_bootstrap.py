@@ -301,7 +301,7 @@ def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
 ) -> None:
     """Members were added since, and all actors are gone."""
     keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), expected={"members": 2})
-    keeper.actors.is_keeper_restarted = True
+    keeper.ports.records.write_start()
     keeper.actors.listed = ActorList()
     keeper.directories_found = {number: directory_id(number) for number in MEMBERS}
     monkeypatch.setattr(keeper.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))

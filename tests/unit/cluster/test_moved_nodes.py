@@ -210,7 +210,6 @@ def test_of_the_nodes_with_one_address_a_member_runs_on_the_one_with_its_directo
     played.actors.clear()
     played.disks = {f"x/{member}": [member] for member in MEMBERS}
     keeper = KeeperOnFakeRay(played)
-    keeper.ports.actors.was_keeper_restarted = lambda: False
     assert keeper.run_check(configuration) == {0: "x/0", 1: "x/1", 2: "x/2"}
     disk = played.disks.pop("x/2")
     played.place()
