@@ -221,9 +221,8 @@ def _bucket(
     path = os.fspath(storage_path)
     if not is_uri(path) and not path.startswith(("~", "$")):
         path = os.path.abspath(path)
-    return open_bucket(
-        ArchiveOptions(storage_path=path.rstrip("/") or "/").uri(check_group(name)), options, is_read_only=is_read_only
-    )
+    uri = ArchiveOptions(storage_path=path.rstrip("/") or "/").uri(check_group(name))
+    return open_bucket(uri, options, is_read_only=is_read_only, any_owner=True)  # root may inspect a user's archive
 
 
 def _survey(bucket: Bucket) -> Survey:

@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -156,7 +156,7 @@ def dump(common: Common, file: str, force: bool, backup: str | None, storage_opt
     the stored settings of queues and similar objects. Pickled values are exported without being unpickled. Locks, and
     keys that are attached to a lease, are left out.
     """
-    with uploaded(file, storage_options, replace=force) as local:
+    with nullcontext(file) if file == "-" else uploaded(file, storage_options, replace=force) as local:
         _dump(common, local, force, backup, storage_options)
 
 

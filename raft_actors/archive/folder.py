@@ -8,6 +8,10 @@ makes the client drop its cache (`_revalidate`, `_refresh`), and a read of a mis
 
 If the file system has been unmounted, the folder's absence must not look like an empty bucket. So with `must_exist`,
 a call that writes, lists, deletes or finds nothing also checks that the folder exists (`_check_root`).
+
+Any user can create /tmp/archives before we do, and so decide what a start restores, pickles included. So each call
+rejects a path through another user's name in a world-writable folder. The check runs here, because the driver of a
+start may be another user on another machine.
 """
 
 from __future__ import annotations
@@ -24,7 +28,16 @@ from typing import Final
 from raft_actors.archive.bucket import Listed
 from raft_actors.common.checks import expanded_path
 from raft_actors.common.system import sync
-from raft_actors.errors import BucketError, BucketForbidden, BucketFull, BucketUnreachable, BucketUnsupported
+from raft_actors.errors import (
+    BucketError,
+    BucketForbidden,
+    BucketFull,
+    BucketUnreachable,
+    BucketUnsupported,
+    FolderSquatted,
+)
+from raft_actors.storage.files import Files
+from raft_actors.storage.protection import squatted_part
 
 TEMPORARY: Final = ".raft-actors-writing-"
 LEFTOVER_AGE_S: Final = 3600.0
@@ -42,7 +55,7 @@ class Folder:
 
     deletes_singly = False
 
-    def __init__(self, path: str, *, must_exist: bool, is_read_only: bool = False) -> None:
+    def __init__(self, path: str, *, must_exist: bool, is_read_only: bool = False, any_owner: bool = False) -> None:
         self.uri = expanded_path(path)
         if "$" in self.uri or not os.path.isabs(self.uri):
             raise BucketError(
@@ -50,12 +63,12 @@ class Folder:
                 "that it uses on every node"
             )
         self._root = Path(self.uri)
-        self._must_exist, self._is_read_only = must_exist, is_read_only
+        self._must_exist, self._is_read_only, self._any_owner = must_exist, is_read_only, any_owner
         self._made: set[Path] = set()  # the root and its parents, if this object created them
 
     def create(self, name: str, data: bytes) -> bool:
         path = self._root / name
-        with self._named_errors(), self._written_beside(path, data) as temporary:
+        with self._checked_call(), self._written_beside(path, data) as temporary:
             try:
                 os.link(temporary, path)
             except FileExistsError:
@@ -71,12 +84,12 @@ class Folder:
 
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
-        with self._named_errors(), self._written_beside(path, data) as temporary:
+        with self._checked_call(), self._written_beside(path, data) as temporary:
             os.rename(temporary, path)
 
     def get(self, name: str) -> bytes | None:
         path = self._root / name
-        with self._named_errors():
+        with self._checked_call():
             with suppress(FileNotFoundError):
                 return path.read_bytes()
             _revalidate(path)
@@ -86,7 +99,7 @@ class Folder:
             return None
 
     def list(self, folder: str, start_after: str) -> Sequence[Listed]:
-        with self._named_errors():
+        with self._checked_call():
             _revalidate(self._root / folder)
             found = [*self._walk(self._root / folder, start_after)]
             self._check_root()
@@ -94,7 +107,7 @@ class Folder:
 
     def delete(self, names: Sequence[str]) -> None:
         paths = [self._root / name for name in names]
-        with self._named_errors():
+        with self._checked_call():
             for path in paths:
                 path.unlink(missing_ok=True)
             for folder in {path.parent for path in paths}:
@@ -137,6 +150,7 @@ class Folder:
                 each.mkdir(0o700)
                 if self._root not in each.parents:
                     self._made.add(each)
+            self._reject_squatters()  # another user may have been the first to create the name
             _sync(each.parent)
 
     def _prune(self, folder: Path) -> None:
@@ -176,10 +190,22 @@ class Folder:
         if self._must_exist and not self._root.is_dir():
             raise BucketError(f"the folder {self.uri} does not exist: mount its file system, or correct the path")
 
+    def _reject_squatters(self) -> None:
+        if not self._any_owner and (squatted := squatted_part(Files(), self.uri)):
+            raise FolderSquatted(
+                f"{squatted}, who could replace the archive at {self.uri}, and any user could have created it: give a "
+                f"folder whose path belongs to user {os.geteuid()} or to root, such as '~/archives', or a team's "
+                "folder whose parent is not world-writable; if the archive is yours, move it there, and start once "
+                "with archive=kv.ArchiveConfig(detach=True) (--detach-archive)"
+            )
+
     @contextmanager
-    def _named_errors(self) -> Iterator[None]:
+    def _checked_call(self) -> Iterator[None]:
+        """Checks the folder's owners before and after a call, and turns an `OSError` into a `BucketError`."""
         try:
+            self._reject_squatters()
             yield
+            self._reject_squatters()
         except OSError as failure:
             raise _named(self.uri, failure) from None
 

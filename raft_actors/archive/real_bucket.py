@@ -41,6 +41,7 @@ def open_bucket(
     *,
     must_exist: bool = False,
     is_read_only: bool = False,
+    any_owner: bool = False,
     timeout_s: float = TIMEOUT_S,
 ) -> RealBucket:
     """Returns the bucket for a URI or a folder. No request is sent yet.
@@ -53,6 +54,7 @@ def open_bucket(
             local folder under the mount point after a file system has been unmounted.
         is_read_only: If true, listing a folder writes no temporary file there. On a network file system the listing
             may then be slightly out of date.
+        any_owner: If true, a stranger may have made the folder. Only for callers that restore nothing from it.
         timeout_s: The deadline of each call, in seconds.
 
     Raises:
@@ -62,7 +64,7 @@ def open_bucket(
     location = parse_location(uri, options)
     is_folder = location.scheme == FOLDER
     objects = (
-        Folder(location.path, must_exist=must_exist, is_read_only=is_read_only)
+        Folder(location.path, must_exist=must_exist, is_read_only=is_read_only, any_owner=any_owner)
         if is_folder
         else open_cloud(location, timeout_s)
     )

@@ -19,6 +19,8 @@ from raft_actors.archive.location import FOLDER, parse_location
 from raft_actors.archive.real_bucket import open_cloud
 from raft_actors.common.checks import is_uri
 from raft_actors.errors import AlreadyExists, BucketError, ConfigError, StorageFailed
+from raft_actors.storage.files import Files
+from raft_actors.storage.protection import in_ray_session, with_real_parent
 
 if TYPE_CHECKING:
     from raft_actors.archive.cloud import Cloud
@@ -69,9 +71,14 @@ def uploaded(
     after each part of a large upload.
 
     Raises `AlreadyExists` if the object exists and `replace` is false, if possible before the block runs. Also raises
-    `ConfigError`, `BucketError`, `StorageFailed`.
+    `ConfigError`, as for a file in Ray's session folder, `BucketError` and `StorageFailed`.
     """
     if (file := local_path(path)) is not None:
+        if where := in_ray_session(with_real_parent(Files(), file)):  # the file replaces a link of its name
+            raise ConfigError(
+                f"{path} is {where}, so nothing was written: give a bucket's URI, or an absolute path outside that "
+                "folder, such as one in your home directory"
+            )
         yield file
         return
     cloud, name = _open(path, options)

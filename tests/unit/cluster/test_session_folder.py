@@ -9,12 +9,15 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 from raft_actors import kv
 from raft_actors.cluster.caller.backup import Backup
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StorageError
 from raft_actors.kv.admin import backup
+from raft_actors.kv.cli import backup as cli_backup
+from raft_actors.kv.cli.options import Common
 from raft_actors.kv.lifecycle import store_options
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
@@ -71,13 +74,22 @@ def test_a_record_dir_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert len(caplog.records) == 1
 
 
-def test_a_backup_gets_a_warning(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("path", ["monday", "{job}/monday", "file://{job}/monday", "{home}/ray/session_latest/monday"])
+def test_a_backup_is_rejected_before_it_is_written(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fields: dict[str, Any] = dict.fromkeys(Backup.__annotations__)
-    monkeypatch.setattr(backup, "save_group", Mock(return_value=Backup(**fields)))
-    for path in ("monday", os.path.expanduser("~/monday")):
-        kv.admin.save_snapshot("s", path)
-        (warning,) = caplog.messages
-        assert "was saved in Ray's session folder" in warning
+    monkeypatch.setattr(backup, "save_group", save := Mock(return_value=Backup(**fields)))
+    with pytest.raises(ConfigError, match=r"in Ray's session folder.*your home directory"):
+        kv.admin.save_snapshot("s", path.format(job=os.getcwd(), home=tmp_path))
+    save.assert_not_called()
+    kv.admin.save_snapshot("s", os.path.expanduser("~/monday"))
+    save.assert_called_once()
+
+
+def test_a_dump_is_rejected_unless_it_goes_to_stdout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raft_actors.kv.cli.backup._dump", dump := Mock())
+    assert "in Ray's session folder" in str(CliRunner().invoke(cli_backup.dump, ["monday"], obj=Common()).exception)
+    dump.assert_not_called()
+    assert CliRunner().invoke(cli_backup.dump, [], obj=Common()).exit_code == 0
 
 
 @pytest.mark.parametrize("path", ["/data/session_7/store", f"/data/my_{SESSION}", f"/data/{SESSION}.saved", "/tmp/ray"])

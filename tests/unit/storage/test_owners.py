@@ -1,4 +1,4 @@
-"""A second Unix user gets to a path first. No way of opening a data directory or a run may then use that path."""
+"""A second Unix user gets to a path first. No data directory, run or archive may then be opened there."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from raft_actors import kv
+from raft_actors.archive.bucket import complete
+from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.cluster.caller.arguments import build_options
 from raft_actors.cluster.recording.record_dir import make_run_directory
 from raft_actors.config import RaftConfig
-from raft_actors.errors import ConfigError, StorageError
+from raft_actors.errors import ArchiveRejected, ConfigError, StorageError
 from raft_actors.recording.writer import new_run_directory
 from raft_actors.simulation.simulation import simulate
 from raft_actors.storage.custom import LabelledStorage
@@ -65,6 +68,8 @@ USES: dict[str, Callable[[Path], object]] = {
     "preflight": lambda root: try_location(str(root / GROUP), allow_unsafe_data_dir=False, files=Files()),
     "restore": lambda root: remove_unfinished(restore_target(root)),
     "run": lambda root: make_run_directory(str(root), GROUP),
+    "archive": lambda root: complete(open_bucket(str(root / GROUP)).put("object", b"")),
+    "archive's reader": lambda root: complete(open_bucket(f"file://{root / GROUP}", is_read_only=True).get("object")),
 }
 each_use = pytest.mark.parametrize("use", USES)
 
@@ -148,7 +153,7 @@ def test_the_owner_of_our_home_is_trusted(shared: Path, use: str, monkeypatch: p
     USES[use](shared / "home" / "data")
 
 
-@pytest.mark.parametrize("use", sorted(USES.keys() - {"run"}))
+@pytest.mark.parametrize("use", ["file storage", "persister", "preflight", "restore"])
 def test_another_users_volume_takes_no_data(volume: Path, use: str) -> None:
     assert_rejected(use, volume / "data", unchanged=volume)
 
@@ -224,12 +229,29 @@ def test_a_persisters_folders_are_private_before_it_is_opened(shared: Path) -> N
 
 
 @pytest.mark.parametrize("argument", ["storage_path", "restore_from"])
-def test_an_archive_in_another_users_folder_is_accepted_with_a_warning(
-    shared: Path, argument: str, caplog: pytest.LogCaptureFixture
+def test_an_archive_in_a_teams_folder_is_accepted_with_a_warning(
+    shared: Path, volume: Path, argument: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    as_other_user("mkdir -m 777 team", shared)
-    for folder, warnings in (("team", 1), ("mine", 0)):
+    for folder, warnings in ((volume / "team", 1), (shared / "mine", 0)):
         caplog.clear()
         with caplog.at_level(logging.WARNING):
-            build_options(**REQUIRED, **{"storage_path": "/archive", argument: str(shared / folder)})
+            build_options(**REQUIRED, **{"storage_path": "/archive", argument: str(folder)})
         assert sum(f"belongs to user {NOBODY}" in each for each in caplog.messages) == warnings
+        USES["archive"](folder)
+
+
+@pytest.mark.parametrize("use", ["archive", "archive's reader"])
+def test_a_strangers_archive_in_our_shared_folder_is_rejected(shared: Path, use: str) -> None:
+    as_other_user(f"mkdir -m 777 {GROUP} && touch {GROUP}/object", shared)
+    assert_rejected(use, shared, unchanged=shared)
+    with pytest.raises(ArchiveRejected, match="there is no archive"):  # an operator may still look at it
+        kv.admin.inspect_archive(GROUP, shared)
+
+
+def test_an_archives_name_that_is_taken_just_before_we_create_it_is_rejected(
+    shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Path, "mkdir", lambda *_: as_other_user("mkdir -m 777 data", shared))
+    with pytest.raises(ConfigError, match=f"belongs to user {NOBODY}"):
+        USES["archive"](shared / "data")
+    assert [*shared.glob("data/*")] == []
