@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +29,15 @@ class Leader:
     """The leader's fencing token. Each later leader has a higher one."""
     holder: Holder
     """The leader's host, process and label."""
+
+
+class _Candidacy(AbstractContextManager["_Candidacy", bool]):
+    """Suppresses the `Cancelled` of a candidate, but not one from the leader's function."""
+
+    is_elected = False
+
+    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> bool:
+        return isinstance(failure, Cancelled) and not self.is_elected
 
 
 class _Election[L: Lock | AsyncLock]:
@@ -85,17 +94,15 @@ class Election(_Election[Lock]):
             UseAio: `function` is a coroutine function.
         """
         # Unlike `acquire`, a block does not wait for a former leader that still runs.
-        with self._span("run"), ExitStack() as block:
-            try:
-                term = block.enter_context(self._lock)
-            except Cancelled:
-                return None
+        with self._span("run"), _Candidacy() as candidacy, self._lock as term:
+            candidacy.is_elected = True
             if discard_coroutine(result := function(term)):  # it would run after this process has stepped down
                 raise UseAio(
                     "Election.run takes a plain function but was given a coroutine function, which has not run: use "
                     "`await store.aio.election(...).run(...)`"
                 )
             return result
+        return None
 
     def observe(self) -> Iterator[Leader | None]:
         """Yields the current leader and then each new leader, endlessly. Yields None while there is no leader.
@@ -115,13 +122,11 @@ class AsyncElection(_Election[AsyncLock]):
     @checked()
     async def run[T](self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
         """Like `Election.run`, for a coroutine function."""
-        async with AsyncExitStack() as block:
-            block.enter_context(self._span("run"))
-            try:
-                term = await block.enter_async_context(self._lock)
-            except Cancelled:
-                return None
-            return await function(term)
+        with self._span("run"), _Candidacy() as candidacy:
+            async with self._lock as term:
+                candidacy.is_elected = True
+                return await function(term)
+        return None
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Like `Election.observe`."""

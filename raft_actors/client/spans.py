@@ -1,7 +1,8 @@
 """Logs each *span* as one table row (table `spans` in recording/schema.py), if the group is recorded.
 
-A span is a call that waits or consists of several operations, or a request that the user has marked with `span`. The
-spans around a thread or task are in a context variable, and each operation and span records the innermost one.
+A span is a call that waits or consists of several operations, or a request that the user has marked with `span`. Each
+operation and span records the innermost span around it. As with locks, the spans of a thread or task are in a context
+variable, and those of a generator are found by its frame. But a span leaves out its generator's consumer.
 
 A span gets its row when it ends. One that stays open also gets a row without an end (`record_unfinished`), because its
 caller may be killed, or wait forever. Recording takes no lock, waits for nothing, and draws no random number.
@@ -11,11 +12,12 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Final, Self, TypeAlias
 
 from raft_actors.common.checks import plain
+from raft_actors.common.generators import ByGenerator, Stream, running_generators
 from raft_actors.errors import OperationError
 from raft_actors.recording.recorder import Recorder
 from raft_actors.recording.schema import INT64_MAX, INT64_MIN, Row
@@ -29,6 +31,10 @@ Entered: TypeAlias = tuple[Owner, Row, int | None]
 """A span's owner, its row, and the time of the `due_at` block in which it began."""
 _AROUND: Final[ContextVar[tuple[Entered, ...]]] = ContextVar("spans", default=())
 """The spans around this thread or task, innermost last. Some may have ended: a task can outlive its creator's span."""
+_streams: Final[dict[int, tuple[Stream, Entered]]] = {}
+"""The open spans that began in a generator, by the `id` of the row."""
+_IN_GENERATORS: Final = ByGenerator[int]()
+"""The keys of `_streams`."""
 _unreported: Final[dict[int, tuple[int, Row]]] = {}
 """The open spans whose present tags are in no row yet: by the `id` of the row, that of its recorder and the row."""
 os.register_at_fork(after_in_child=_unreported.clear)
@@ -83,16 +89,24 @@ class RecordedSpan(Span):
     def __init__(self, recorder: Recorder, begin: Callable[[], Entered]) -> None:
         self._recorder = recorder
         self._begin = begin
-        self._entered: list[Entered] = []
+        self._entered: dict[int, Entered] = {}
+        """The open blocks, by the `id` of the row. Threads and tasks may share this object."""
 
     def __enter__(self) -> Self:
-        self._entered.append(entered := self._begin())
-        _unreported[id(entered[1])] = id(self._recorder), entered[1]
-        self._resume()
+        _, row, _ = entered = self._begin()
+        self._entered[id(row)], _unreported[id(row)] = entered, (id(self._recorder), row)
+        # The span of a call matters here only if it must be found before that of a generator which makes the call.
+        if (row["marked"] or _streams) and (stream := Stream.innermost()) is not None:
+            _streams[id(row)] = stream, entered
+            _IN_GENERATORS.attach(id(row), (stream.frame,))
+        _add_to_context(entered)
         return self
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        row = self._entered.pop()[1]
+        row = self._own_row()
+        del self._entered[id(row)]
+        if (found := _streams.pop(id(row), None)) is not None:
+            _IN_GENERATORS.detach(id(row), (found[0].frame,))
         _unreported.pop(id(row), None)
         row["t_return"] = max(self._recorder.now_ns(), row["t_invoke"])  # the clock may have been corrected
         # A generator that its consumer leaves has succeeded. A coroutine that is destroyed while it waits has not.
@@ -105,28 +119,52 @@ class RecordedSpan(Span):
             row["error"] = type(failure).__name__  # never the message, which may show a value
         self._recorder.record("spans", row)
 
+    def _own_row(self) -> Row:
+        """Returns the row of the caller's innermost block, or else of the newest."""
+        for _, row, _ in _around() if len(self._entered) > 1 else ():
+            if id(row) in self._entered:
+                return row
+        return self._newest[1]
+
+    @property
+    def _newest(self) -> Entered:
+        return [*self._entered.values()][-1]
+
     def tag(self, **tags: object) -> None:
         if self._entered:
-            row = self._entered[-1][1]
+            row = self._own_row()
             row["tags"] = (row["tags"] or {}) | recorded_tags(tags)
             _unreported[id(row)] = id(self._recorder), row
 
     def _note(self, **columns: object) -> None:
-        self._entered[-1][1].update(columns)
+        self._own_row().update(columns)
 
     def _note_conflict(self) -> None:
-        self._note(t_conflict_start=self._entered[-1][1]["t_invoke"], t_conflict_end=None)
+        self._note(t_conflict_start=self._own_row()["t_invoke"], t_conflict_end=None)
 
     def _suspend(self) -> None:
-        _AROUND.set(tuple(each for each in _AROUND.get() if each is not self._entered[-1]))
+        _AROUND.set(tuple(each for each in _AROUND.get() if each is not self._newest))
 
     def _resume(self) -> None:
-        _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], self._entered[-1]))
+        _add_to_context(self._newest)
+
+
+def _add_to_context(entered: Entered) -> None:
+    _AROUND.set((*[each for each in _AROUND.get() if "t_return" not in each[1]], entered))
+
+
+def _around() -> Iterator[Entered]:
+    """Yields the spans around the calling code, innermost first. Some may have ended."""
+    for frame in running_generators() if _streams else ():
+        yield from (found[1] for key in reversed([*_IN_GENERATORS.get(frame, ())]) if (found := _streams.get(key)))
+    for entered in reversed(_AROUND.get()):
+        if (found := _streams.get(id(entered[1]))) is None or not found[0].has_yielded:
+            yield entered
 
 
 def enclosing(owner: Owner) -> tuple[str | None, int | None]:
     """Returns the id and the due time of the innermost open span of this run and process."""
-    for its_owner, row, due_ns in reversed(_AROUND.get()):
+    for its_owner, row, due_ns in _around() if _streams else reversed(_AROUND.get()):
         if its_owner == owner and "t_return" not in row:
             return row["span_id"], due_ns
     return None, None

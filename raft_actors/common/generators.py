@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import FrameType
-from typing import Final
+from typing import Any, Final
+from weakref import ref
 
 _GENERATOR: Final = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
@@ -43,6 +44,25 @@ def is_stream(generator: FrameType) -> bool:
 def is_entering(frame: FrameType) -> bool:
     """Whether a running frame begins a block for its caller."""
     return frame.f_code.co_name in _ENTERING or bool(frame.f_code.co_flags & _GENERATOR and not is_stream(frame))
+
+
+class Stream:
+    """A generator that yields items to a consumer. This object does not keep it alive."""
+
+    def __init__(self, frame: FrameType) -> None:
+        self.frame: Final = frame
+        self._generator: Callable[[], Any] = ref(frame.f_generator)
+
+    @staticmethod
+    def innermost() -> Stream | None:
+        return next((Stream(frame) for frame in running_generators() if is_stream(frame)), None)
+
+    @property
+    def has_yielded(self) -> bool:
+        """Whether it is suspended at a `yield`, and not at an `await`."""
+        if inspect.isasyncgen(generator := self._generator()):
+            return generator.ag_suspended and not generator.ag_running
+        return generator is not None and generator.gi_suspended
 
 
 class ByGenerator[T](dict[FrameType, dict[T, None]]):
