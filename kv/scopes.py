@@ -15,9 +15,9 @@ There is no mutex, because a signal handler or a finalizer may write, acquire or
 from __future__ import annotations
 
 import logging
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterable
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raft_actors.client.timeouts import USE_DEFAULT
@@ -31,15 +31,6 @@ WARNINGS_MAX: Final = 100
 """How many locks a process warns of. A program may have a lock for each user."""
 
 
-class _Client(Protocol):
-    """What a scope needs of `Calls` (calls.py)."""
-
-    is_closed: bool
-
-    @property
-    def store_key(self) -> tuple[Hashable, str]: ...
-
-
 class Scope(LeaseToken):
     """An exclusive permit, as the fence of the code that has taken it. `held` is its `HeldLease` (recipes/lease.py)."""
 
@@ -47,7 +38,7 @@ class Scope(LeaseToken):
         super().__init__(held.leases.group, held.id)
         self.held: Final = held
         self.is_block: Final = is_block
-        self.calls: Final[_Client] = held.leases.calls
+        self.calls: Final = held.leases.calls
         self.lock: Final = self.calls.store_key, held.name
         self.owner_id: int | None = None
         """The `id` of what must end the block: the frame with its `with` statement, or its exit stack."""
@@ -109,7 +100,7 @@ class _Link(NamedTuple):
 _BLOCKS: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("blocks of locks", default=())
 _ACQUIRED: Final[ContextVar[_Link | None]] = ContextVar("acquired locks", default=None)
 _IN_GENERATORS: Final = ByGenerator[Scope]()
-_warned: Final = WeakKeyDictionary[object, set[Hashable]]()
+_warned: Final = WeakKeyDictionary[object, set[object]]()
 """The locks that `Block.close` has warned of, by renewer: each process has one, and so has each test's store."""
 
 
@@ -118,7 +109,7 @@ def any_exist() -> bool:
     return bool(_BLOCKS.get() or _ACQUIRED.get() or _IN_GENERATORS)
 
 
-def of_call(calls: _Client, fence: Fence) -> list[Scope]:
+def of_call(calls: Any, fence: Fence) -> list[Scope]:
     """Returns the locks under which the calling code makes a call with this `fence=`. One may be listed twice."""
     store_key, found = calls.store_key, list[Scope]()
     in_context = [*_BLOCKS.get(), *_acquired()] if fence is USE_DEFAULT and _ACQUIRED.get() else _BLOCKS.get()

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.names import Named as Named
     from raft_actors.kv.protocol.queues import QueueItem as QueueItem
     from raft_actors.kv.protocol.queues import QueueState as QueueState
+    from raft_actors.kv.protocol.requests import Fence as Fence
     from raft_actors.kv.protocol.requests import LeaseToken as LeaseToken
     from raft_actors.kv.protocol.results import Committed as Committed
     from raft_actors.kv.protocol.results import Contender as Contender

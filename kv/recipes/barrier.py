@@ -28,7 +28,7 @@ from raft_actors.kv.protocol import lease_requests, name_requests
 from raft_actors.kv.protocol.commands import encode_name
 from raft_actors.kv.protocol.leases import BARRIER, PARTY_SILENCE_MS_MAX, ContenderRole
 from raft_actors.kv.protocol.names import NameKind
-from raft_actors.kv.protocol.requests import LeaseToken, StoreRequest
+from raft_actors.kv.protocol.requests import Fence, StoreRequest
 from raft_actors.kv.protocol.results import WaitPosition
 from raft_actors.kv.recipes.handle import AsyncWithSettings, WithSettings, spanned
 from raft_actors.kv.recipes.lease import HeldLease
@@ -169,11 +169,7 @@ class Barrier(_Barrier, WithSettings):
     @blocking
     @checked()
     async def configure(
-        self,
-        *,
-        parties: int,
-        fence: LeaseToken | UseDefault | None = USE_DEFAULT,
-        timeout_s: float | UseDefault | None = USE_DEFAULT,
+        self, *, parties: int, fence: Fence = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> None:
         """Changes the number of parties for all callers, including those that wait now. It is stored until `delete`.
 
@@ -187,7 +183,7 @@ class Barrier(_Barrier, WithSettings):
     @blocking
     @checked()
     def delete(
-        self, *, fence: LeaseToken | UseDefault | None = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
+        self, *, fence: Fence = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> TimedRequest[bool]:
         """Deletes the stored number of parties. The next caller that passes `parties` sets it. Waiting parties remain.
 

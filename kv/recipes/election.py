@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,15 +28,6 @@ class Leader:
     """The leader's fencing token. Each later leader has a higher one."""
     holder: Holder
     """The leader's host, process and label."""
-
-
-class _Candidacy(AbstractContextManager["_Candidacy", bool]):
-    """Suppresses the `Cancelled` of a candidate, but not one from the leader's function."""
-
-    is_elected = False
-
-    def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> bool:
-        return isinstance(failure, Cancelled) and not self.is_elected
 
 
 class _Election[L: Lock | AsyncLock]:
@@ -94,15 +84,20 @@ class Election(_Election[Lock]):
             UseAio: `function` is a coroutine function.
         """
         # Unlike `acquire`, a block does not wait for a former leader that still runs.
-        with self._span("run"), _Candidacy() as candidacy, self._lock as term:
-            candidacy.is_elected = True
-            if discard_coroutine(result := function(term)):  # it would run after this process has stepped down
-                raise UseAio(
-                    "Election.run takes a plain function but was given a coroutine function, which has not run: use "
-                    "`await store.aio.election(...).run(...)`"
-                )
-            return result
-        return None
+        term = None
+        with self._span("run"):
+            try:
+                with self._lock as term:
+                    if not discard_coroutine(result := function(term)):  # it would run after stepping down
+                        return result
+            except Cancelled:
+                if term is None:
+                    return None
+                raise
+            raise UseAio(
+                "Election.run takes a plain function but was given a coroutine function, which has not run: use "
+                "`await store.aio.election(...).run(...)`"
+            )
 
     def observe(self) -> Iterator[Leader | None]:
         """Yields the current leader and then each new leader, endlessly. Yields None while there is no leader.
@@ -122,11 +117,15 @@ class AsyncElection(_Election[AsyncLock]):
     @checked()
     async def run[T](self, function: Callable[[AsyncPermit], Awaitable[T]]) -> T | None:
         """Like `Election.run`, for a coroutine function."""
-        with self._span("run"), _Candidacy() as candidacy:
-            async with self._lock as term:
-                candidacy.is_elected = True
-                return await function(term)
-        return None
+        term = None
+        with self._span("run"):
+            try:
+                async with self._lock as term:
+                    return await function(term)
+            except Cancelled:
+                if term is None:
+                    return None
+                raise
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Like `Election.observe`."""

@@ -41,7 +41,7 @@ from raft_actors.kv.calls import NEVER, POLL_S, Late, LoopWaiter, Mailbox, Store
 from raft_actors.kv.errors import BURST_EXCEEDED, RATE_EXCEEDED, RateExceeded
 from raft_actors.kv.protocol import name_requests
 from raft_actors.kv.protocol.names import RATE, NameKind, Settings, burst_of
-from raft_actors.kv.protocol.requests import LeaseToken
+from raft_actors.kv.protocol.requests import Fence
 from raft_actors.kv.recipes.handle import AsyncWithSettings, NamedHandle, WithSettings, spanned
 
 ASK_AGAIN_S: Final = 1.0
@@ -420,7 +420,7 @@ class RateLimiter(_RateLimiter, WithSettings):
         *,
         per_s: float | None = None,
         burst: int | None = None,
-        fence: LeaseToken | UseDefault | None = USE_DEFAULT,
+        fence: Fence = USE_DEFAULT,
         timeout_s: float | UseDefault | None = USE_DEFAULT,
     ) -> None:
         """Changes the settings for all callers. They are stored until `delete`. The change adds no tokens.
@@ -436,7 +436,7 @@ class RateLimiter(_RateLimiter, WithSettings):
     @blocking
     @checked()
     def delete(
-        self, *, fence: LeaseToken | UseDefault | None = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
+        self, *, fence: Fence = USE_DEFAULT, timeout_s: float | UseDefault | None = USE_DEFAULT
     ) -> TimedRequest[bool]:
         """Deletes the limiter from the store. The next `take` creates a full one, with its own object's settings.
 

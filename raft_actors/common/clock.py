@@ -283,7 +283,7 @@ class _Thread:
     def __init__(self, name: str, step: Step) -> None:
         self._wakeup = Wakeup()
         # An empty context, or the thread could inherit the locks and spans of the code that happens to start it.
-        self._thread = threading.Thread(target=self._run, args=(step,), name=name, daemon=True, context=Context())
+        self._thread = threading.Thread(target=Context().run, args=(self._run, step), name=name, daemon=True)
         self._thread.start()
 
     @property

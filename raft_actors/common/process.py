@@ -19,6 +19,7 @@ import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextvars import Context
 from typing import Final, NamedTuple
 
 import psutil
@@ -56,10 +57,17 @@ def niceness() -> int:
         return 0
 
 
+def start_daemon(name: str, job: Callable[..., object], *arguments: object) -> threading.Thread:
+    """Starts a thread in an empty context. It might otherwise inherit its starter's locks, transaction and spans."""
+    thread = threading.Thread(target=Context().run, args=(job, *arguments), name=name, daemon=True)
+    thread.start()
+    return thread
+
+
 def in_thread[T](name: str, call: Callable[[], T]) -> Future[T]:
     """Runs `call` in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
     result: Future[T] = Future()
-    threading.Thread(target=settle, args=(call, result), name=name, daemon=True).start()
+    start_daemon(name, settle, call, result)
     return result
 
 
@@ -88,7 +96,7 @@ def call_until(is_done: Callable[[], bool], call: Callable[[], object], *, every
                 )
 
     call()
-    threading.Thread(target=again, name="call until done", daemon=True).start()
+    start_daemon("call until done", again)
 
 
 @contextlib.contextmanager
@@ -100,8 +108,7 @@ def repeating(call: Callable[[], object], *, every_s: float, thread_name: str) -
         while not stop.wait(every_s):
             call()
 
-    thread = threading.Thread(target=run, name=thread_name, daemon=True)
-    thread.start()
+    thread = start_daemon(thread_name, run)
     try:
         yield
     finally:
@@ -151,7 +158,7 @@ def give_memory_back(every_s: float = GIVE_BACK_S) -> threading.Event:
             trim_memory()
 
     if _can_trim():
-        threading.Thread(target=run, name="give memory back", daemon=True).start()
+        start_daemon("give memory back", run)
     return stop
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from raft_actors import kv
 from raft_actors.common.checks import checked
 from raft_actors.common.failures import Failures
+from raft_actors.common.process import start_daemon
 from raft_actors.serve.config import DAY_S, seconds_between
 from raft_actors.serve.task_records import store_queue_name
 
@@ -70,8 +71,7 @@ class QueueLengthPolicy:
         # Each poll has its own thread: Serve discards a policy without notice, so no thread may keep running.
         if now_s >= self._poll_at_s and not (self._polling is not None and self._polling.is_alive()):
             self._poll_at_s = now_s + self._interval_s
-            self._polling = threading.Thread(target=self._poll, name="raft-queue-length", daemon=True)
-            self._polling.start()
+            self._polling = start_daemon("raft-queue-length", self._poll)
         per_replica, (length, valid_until_s) = context.config.get_target_ongoing_requests(), self._reading
         if now_s >= valid_until_s:
             return max(context.target_num_replicas, context.total_num_requests / per_replica), {"queue_length": None}

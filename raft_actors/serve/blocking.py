@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-import threading
 from collections.abc import Coroutine
 from typing import Any
+
+from raft_actors.common.process import start_daemon
 
 
 def run_blocking[T](call: Coroutine[Any, Any, T]) -> T:
@@ -27,5 +28,5 @@ def run_blocking[T](call: Coroutine[Any, Any, T]) -> T:
 def _loop(pid: int) -> asyncio.AbstractEventLoop:
     """Returns this process's loop. A forked child has not inherited its parent's thread, and gets its own."""
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="raft-task-calls", daemon=True).start()
+    start_daemon("raft-task-calls", loop.run_forever)
     return loop

@@ -15,6 +15,7 @@ import os
 import socket
 import threading
 from concurrent.futures import Future, InvalidStateError
+from contextvars import Context
 from typing import Final, NoReturn
 
 from raft_actors import kv
@@ -58,7 +59,7 @@ class Consumer:
         """The `ClaimedTask.process` of each task that is not over."""
         self._stop: Future[None] = Future()
         self._failure: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name="raft-consumer", daemon=True)
+        self._thread = threading.Thread(target=Context().run, args=(self._run,), name="raft-consumer", daemon=True)
 
     def start(self) -> None:
         """Starts the thread, unless it was started or stopped before. The thread waits if the store is missing."""

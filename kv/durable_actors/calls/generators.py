@@ -25,6 +25,7 @@ from collections.abc import Coroutine, Generator
 from contextvars import copy_context
 from typing import Any, Final, NamedTuple
 
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 
 
@@ -103,9 +104,7 @@ class SyncItems(_Driver):
                 # The garbage collector is closing this generator, and may have interrupted code that holds the actor's
                 # mutex. The call needs that mutex to end, so it ends in another thread.
                 if threading.get_ident() in _COLLECTING_THREADS:
-                    threading.Thread(
-                        target=self._resume_with, args=(reply,), name="kv-durable-close", daemon=True
-                    ).start()
+                    start_daemon("kv-durable-close", self._resume_with, reply)
                     raise
 
 

@@ -25,6 +25,7 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final
 
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.process.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
@@ -143,7 +144,7 @@ def watch(live: LiveObject) -> None:
     """Watches the object until it is discarded or freed. lifecycle.py calls this for each object that it builds."""
     with _CHANGED, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
         if not _WATCHES:
-            threading.Thread(target=_run, name="kv-durable-watchdog", daemon=True).start()
+            start_daemon("kv-durable-watchdog", _run)
         reference = weakref.ref(live, _DUE.add)  # a freed object is due too, so that the thread forgets it
         _WATCHES[reference] = _Watch()
         live.on_activity = partial(_DUE.add, reference)

@@ -11,12 +11,12 @@ of the notes waits, does not freeze the metrics.
 from __future__ import annotations
 
 import random
-import threading
 import time
 from collections.abc import Callable
 from typing import Final
 
 from raft_actors.cluster.start_reports import StartReport, write_report
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics, are_served
@@ -112,4 +112,4 @@ class ActorMonitor:
 
 def _in_thread(name: str, job: Callable[[], None]) -> None:
     with advice.logging_errors("start a thread"):
-        threading.Thread(target=job, name=f"kv-durable-{name}", daemon=True).start()
+        start_daemon(f"kv-durable-{name}", job)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import ray
 
+from raft_actors.common.process import start_daemon
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.process import actor_internals
 from raft_actors.network import ray_internals
@@ -77,7 +78,7 @@ def keep(handle: Any, references: list[Any]) -> None:
     with _LOCK:
         if not _RUNNING.is_set():
             _RUNNING.set()
-            threading.Thread(target=_release_all, name="kv-durable-arguments", daemon=True).start()
+            start_daemon("kv-durable-arguments", _release_all)
         _KEPT[actor_id] = kept
 
 

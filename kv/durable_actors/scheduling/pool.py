@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import Context
 from typing import Any, Final, TypeAlias
 
 from raft_actors.common.process import settle
@@ -95,7 +96,7 @@ class WorkerPool:
         """Starts one thread if the idle threads are too few for this many waiting jobs. The caller holds the lock."""
         if job_count > self._idle_count and not self._has_spare:
             is_spare = self._thread_count >= EAGER_THREADS
-            _PoolThread(target=self._run, args=(is_spare,), name="kv-durable", daemon=True).start()
+            _PoolThread(target=Context().run, args=(self._run, is_spare), name="kv-durable", daemon=True).start()
             self._has_spare = is_spare
             self._thread_count += 1
             self._idle_count += 1

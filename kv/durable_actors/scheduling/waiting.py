@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, Protocol
 
-from raft_actors.common.process import settle
+from raft_actors.common.process import settle, start_daemon
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.scheduling.pool import WorkerPool
 from raft_actors.kv.durable_actors.store import run
@@ -197,7 +197,7 @@ class Timers:
                 task.add_done_callback(_TIMER_TASKS.discard)
 
         if loop is None:
-            threading.Thread(target=run_in_thread, name="kv-durable-timer", daemon=True).start()
+            start_daemon("kv-durable-timer", run_in_thread)
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the actor's tasks have ended with it
             # With an empty context, the job does not count as part of the call that has set the timer.

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from itertools import chain, islice
 from typing import Final
 
+from raft_actors.common.process import start_daemon
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.commit.outside import OutsideWriter
@@ -34,7 +35,7 @@ _deleting_threads: Final[set[threading.Thread]] = set()
 
 
 def in_background(job: Callable[[], None]) -> None:
-    threading.Thread(target=job, name="kv-durable-clean-up", daemon=True).start()
+    start_daemon("kv-durable-clean-up", job)
 
 
 def delete_abandoned(store: Client, process: Process) -> None:

@@ -15,12 +15,12 @@ The cause of a loss is kept in the actor's crash history (`_crashes`, start/cras
 from __future__ import annotations
 
 import math
-import threading
 import time
 from functools import partial
 from typing import Final
 
 from raft_actors.client.timeouts import finite_s
+from raft_actors.common.process import start_daemon
 from raft_actors.errors import Timeout
 from raft_actors.kv.durable_actors.calls.hooks import ACTOR_HOOKS, CallHooks
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
@@ -185,8 +185,7 @@ class WriteBehindInstance(DurableInstance):
         live.calls_wait_until_s = math.inf  # from now on, every call waits for its commit
         # A commit keeps trying through any outage of the store, but the exit must not hang. So another thread commits,
         # and this thread waits only for `timeout_s`.
-        thread = threading.Thread(target=run, args=[live.commit_answered(Blocking())], daemon=True)
-        thread.start()
+        thread = start_daemon("kv-durable-exit", run, live.commit_answered(Blocking()))
         thread.join(finite_s(self._settings.timeout_s))
         if thread.is_alive():
             log_error("%s exits before its latest calls are committed, so they may be lost", self._class_name)

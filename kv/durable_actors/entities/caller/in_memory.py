@@ -30,6 +30,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.host.host import Host
 from raft_actors.kv.durable_actors.entities.routes import CollectionRoute, HostSpec
@@ -131,7 +132,7 @@ class MemoryHost(Host):
             await host._ended.wait()
             await host.close()
 
-        threading.Thread(target=lambda: asyncio.run(run_host()), name="kv-entities", daemon=True).start()
+        start_daemon("kv-entities", lambda: asyncio.run(run_host()))
         return started.result(END_S)
 
     def end(self, *, is_killed: bool) -> None:

@@ -16,7 +16,6 @@ import contextlib
 import gc
 import inspect
 import math
-import threading
 import time
 from collections.abc import Callable
 from typing import ClassVar, Final, NamedTuple
@@ -25,6 +24,7 @@ import ray
 from ray import cloudpickle
 
 from raft_actors.cluster.nodes import draining_nodes
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, HostId
 from raft_actors.kv.durable_actors.entities.envelopes import HostHandle
 from raft_actors.kv.durable_actors.entities.host.host import TICK_S, Host
@@ -72,7 +72,7 @@ class HostActor(Host):
         Host.__init__(self, cls, self._route.store_name, self._route.name, plan, index, RayProcess(), time.monotonic)
         self._relocator = Relocator(self._route, plan, spec, lambda: self._plans.is_serving)
         if index == 0:  # only one host relocates, or two draining nodes would start two generations
-            threading.Thread(target=self._relocator.run, name="kv-entities-relocator", daemon=True).start()
+            start_daemon("kv-entities-relocator", self._relocator.run)
         self._tasks.append(asyncio.create_task(self._end_before_node()))
         _tune_cycle_collector()
         self._for_ever = contextlib.ExitStack()

@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from raft_actors.common.process import start_daemon
 from raft_actors.kv import Client, value_of
 from raft_actors.kv.durable_actors.collection_keys import (
     PLANS,
@@ -77,7 +78,7 @@ class HostReporter:
         if process.has_own_process and are_served():
             self._metrics = ActorMetrics(activations.shared.settings.store, plan.class_name)
             activations.shared.observers.append(self._metrics)  # gets the measurements of calls and commits
-        threading.Thread(target=self._keep_reporting, name="kv-entities-report", daemon=True).start()
+        start_daemon("kv-entities-report", self._keep_reporting)
 
     def close(self) -> None:
         """Lets the reporting thread end."""

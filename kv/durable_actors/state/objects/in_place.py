@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raft_actors.common.process import start_daemon
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer
@@ -145,7 +146,7 @@ class InPlaceLoad:
             original = self.originals[name]
             # Notify a condition in a new thread, because the thread that has its lock may wait for the start's end.
             if type(original) is threading.Condition:
-                threading.Thread(target=_notify, args=(original,), name="kv-durable-wake", daemon=True).start()
+                start_daemon("kv-durable-wake", _notify, args=(original,))
             elif isinstance(original, queue.Queue) or (isinstance(original, threading.Event) and original.is_set()):
                 for condition in _conditions(original):
                     _notify(condition)

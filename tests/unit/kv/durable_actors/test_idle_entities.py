@@ -69,7 +69,7 @@ def rounds(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rounds]
     WORKING.clear()
     # The lock keeps an earlier test's watchdog thread out, and the mock starts no new thread.
     with watchdog._CHANGED, monkeypatch.context() as patch:
-        patch.setattr(watchdog, "threading", Mock())
+        patch.setattr(watchdog, "start_daemon", Mock())
         patch.setattr(watchdog, "time", rounds)
         patch.setattr(watchdog, "_CHANGED", threading.Condition())
         patch.setattr(watchdog, "_WATCHES", {})
