@@ -1,7 +1,7 @@
 """Decides which locks fence a request. `Calls` adds those fences, and the store checks them as it applies the command.
 
 From its grant to its release, a lock fences every change that its holder makes. The holder is the thread, task or
-generator that took the lock, with the asyncio tasks that inherit its context. So a lock's `Scope` is kept in the
+generator that took the lock, with the asyncio tasks that inherit its context. So a lock's `LockScope` is kept in the
 context (`contextvars`), and under the generators that were running at the grant (raft_actors/common/generators.py).
 
                                     a `with` block    `acquire`
@@ -31,7 +31,7 @@ WARNINGS_MAX: Final = 100
 """How many locks a process warns of. A program may have a lock for each user."""
 
 
-class Scope(LeaseToken):
+class LockScope(LeaseToken):
     """An exclusive permit, as the fence of the code that has taken it. `held` is its `HeldLease` (recipes/lease.py)."""
 
     def __init__(self, held: Any, *, is_block: bool) -> None:
@@ -91,17 +91,17 @@ class Scope(LeaseToken):
 class _Link(NamedTuple):
     """The scopes of `acquire` form a linked list, so that a task collects any number of permits in linear time."""
 
-    scope: Scope
+    scope: LockScope
     older: _Link | None
     spare: int
     """How many links may be added before the released ones are removed."""
 
 
-_BLOCKS: Final[ContextVar[tuple[Scope, ...]]] = ContextVar("blocks of locks", default=())
+_BLOCKS: Final[ContextVar[tuple[LockScope, ...]]] = ContextVar("blocks of locks", default=())
 _ACQUIRED: Final[ContextVar[_Link | None]] = ContextVar("acquired locks", default=None)
-_IN_GENERATORS: Final = ByGenerator[Scope]()
+_IN_GENERATORS: Final = ByGenerator[LockScope]()
 _warned: Final = WeakKeyDictionary[object, set[object]]()
-"""The locks that `Block.close` has warned of, by renewer: each process has one, and so has each test's store."""
+"""The locks that `LockBlock.close` has warned of, by renewer: each process has one, and so has each test's store."""
 
 
 def any_exist() -> bool:
@@ -109,9 +109,9 @@ def any_exist() -> bool:
     return bool(_BLOCKS.get() or _ACQUIRED.get() or _IN_GENERATORS)
 
 
-def of_call(calls: Any, fence: Fence) -> list[Scope]:
+def of_call(calls: Any, fence: Fence) -> list[LockScope]:
     """Returns the locks under which the calling code makes a call with this `fence=`. One may be listed twice."""
-    store_key, found = calls.store_key, list[Scope]()
+    store_key, found = calls.store_key, list[LockScope]()
     in_context = [*_BLOCKS.get(), *_acquired()] if fence is USE_DEFAULT and _ACQUIRED.get() else _BLOCKS.get()
     for scopes in (in_context, _IN_GENERATORS.running()) if _IN_GENERATORS else (in_context,):
         own = [
@@ -124,23 +124,23 @@ def of_call(calls: Any, fence: Fence) -> list[Scope]:
     return found
 
 
-def _without_superseded(scopes: list[Scope]) -> Iterable[Scope]:
+def _without_superseded(scopes: list[LockScope]) -> Iterable[LockScope]:
     """Leaves out a lost lock that the same code has taken again, unless it is still in that lock's block."""
     newest = {scope.lock: scope.id for scope in sorted(scopes, key=lambda scope: scope.id)}
     return (scope for scope in scopes if scope.id == newest[scope.lock] or scope.held.is_in_block)
 
 
-def open_acquired(held: Any) -> Scope:
+def open_acquired(held: Any) -> LockScope:
     """Makes the permit fence the calling code, until its release."""
     if (older := _ACQUIRED.get()) is not None and not older.spare:
         _relink(_acquired())
         older = _ACQUIRED.get()
-    scope = Scope(held, is_block=False)
+    scope = LockScope(held, is_block=False)
     _ACQUIRED.set(_Link(scope, older, 0 if older is None else older.spare - 1))
     return scope
 
 
-def _acquired() -> list[Scope]:
+def _acquired() -> list[LockScope]:
     """Returns this context's scopes of `acquire`, newest first, and forgets those that were released."""
     scopes, link = [], _ACQUIRED.get()
     while link is not None:
@@ -151,14 +151,14 @@ def _acquired() -> list[Scope]:
     return live
 
 
-def _relink(scopes: list[Scope]) -> None:
+def _relink(scopes: list[LockScope]) -> None:
     link = None
     for count, scope in enumerate(reversed(scopes), 1):
         link = _Link(scope, link, count)
     _ACQUIRED.set(link)
 
 
-class Block:
+class LockBlock:
     """Makes a permit fence the calling code, until `close`.
 
     Only the user's permit refers to this object. Its token keeps the context alive, and with that perhaps the generator
@@ -166,7 +166,7 @@ class Block:
     """
 
     def __init__(self, held: Any) -> None:
-        self.scope: Final = Scope(held, is_block=True)
+        self.scope: Final = LockScope(held, is_block=True)
         self._is_in_stream = any(map(is_stream, self.scope.generators))
         # A task that has outlived a lost block is no longer fenced by it once it has the same lock itself.
         enclosing = (s for s in _BLOCKS.get() if s.applies and (s.lock != self.scope.lock or s.held.is_in_block))
@@ -185,7 +185,7 @@ class Block:
         _BLOCKS.set(tuple(each for each in blocks if each is not scope))
 
 
-def _warn_once(scope: Scope) -> None:
+def _warn_once(scope: LockScope) -> None:
     warned, lock = _warned.setdefault(scope.held.renewer, set()), (scope.group, scope.held.name)
     if lock not in warned and len(warned) < WARNINGS_MAX:
         warned.add(lock)
