@@ -1,0 +1,61 @@
+"""Keeps a release or an acknowledgement behind its holder's writes, and finds the failures that forbid the latter.
+
+A release is urgent, so it would overtake unfinished writes, and the store would then reject them. It therefore follows
+the calls that depend on the lease, and the writes that the holder has submitted since the grant.
+
+A write's failure is recorded before the write counts as finished (client/submitted.py). So an acknowledgement that has
+waited for a write also finds its failure.
+"""
+
+from __future__ import annotations
+
+import copy
+from concurrent.futures import Future
+from functools import partial
+
+from raft_actors.client.futures import this_thread
+from raft_actors.client.sender import GroupClient
+from raft_actors.client.submitted import LEAVING_S, POLL_S, Work
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.common.clock import TimeLimit
+from raft_actors.kv.calls import Late, Waiter
+
+
+class HolderWrites(Work):
+    """The writes in flight that depend on one lease."""
+
+    def finished(self, client: GroupClient) -> Future[bytes]:
+        """Returns a future that ends once the writes that are unfinished now have ended, with whatever outcome."""
+        future = client.new_future()
+        self.then(partial(future.deliver, b""))
+        return future
+
+    async def wait(self, waiter: Waiter, deadline: TimeLimit, silence_s: float) -> bool:
+        """Waits for the writes that are unfinished now. Returns False at the deadline, or if no write has ended for
+        `silence_s`: a write may have no timeout."""
+        calls = waiter.calls
+        future = self.finished(calls.shared.get())
+        while True:
+            progress = self.progress
+            try:
+                await waiter.result(future, min(deadline, calls.deadline(silence_s)))
+            except Late:
+                if progress == self.progress or deadline.has_passed:
+                    return False
+            else:
+                return True
+
+    async def take_failure(self, waiter: Waiter, timeout_s: float | UseDefault | None) -> Exception | None:
+        """Returns the error of this work's first write that has failed unread. `close` will not report it again.
+
+        A callback reads its future, so this first waits for those of the failed writes, for at most `LEAVING_S`.
+        """
+        if not (failed := self.failures()):
+            return None
+        deadline = waiter.calls.deadline(min(LEAVING_S, waiter.calls.resolve_s(timeout_s)))
+        while any(write.has_callback for write in failed) and not (deadline.has_passed or this_thread.is_in_callback):
+            await waiter.sleep(POLL_S)
+            failed = self.failures()
+        for write in failed:
+            write.unread.pop(write, None)
+        return next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)
