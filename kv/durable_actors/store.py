@@ -26,6 +26,7 @@ from raft_actors.kv.client import Client, _rebuild
 from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
 from raft_actors.kv.discovery import connect_again
 from raft_actors.kv.errors import BATCH_TOO_LARGE, AnswerMalformed, PickleForbidden, SizeLimitExceeded
+from raft_actors.kv.pickling.bytecode import has_loaded_foreign_code, is_foreign
 from raft_actors.kv.pickling.classes import is_importable
 from raft_actors.kv.pickling.classes import library as cloudpickle_in_use
 from raft_actors.kv.pickling.library_types import Rejected, reject_mapped_array
@@ -126,6 +127,8 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "load_each",  # loads the attributes of a state, which share one memo
     "Finder",  # its hook, which resolves or rejects a name
     "Outdated",  # whether a loaded state should be written again
+    "is_foreign",  # whether another version of Python has stored a function
+    "has_loaded_foreign_code",  # or else a start need not look for such functions
     "is_importable",  # whether a class is pickled by its name
     "cloudpickle_in_use",  # an actor's class must keep the ids that Ray has given it
     "checked_rules",  # checks `kv.durable(types=...)`

@@ -6,6 +6,9 @@ Start with pickles.py. kv/protocol/values.py and kv/durable_actors call its `dum
 - classes.py: finds the reader's class for a stored name. class_builder.py: loads a stored class definition.
 - type_rules.py: the table of the types that need a rule of their own, and `kv.TypeRule`, with which users add rows.
 - subclasses.py: the rules for subclasses of standard types. library_types.py: the rules for other libraries' objects.
+- iterators.py: the rules for `itertools.count` and `cycle`, which Python no longer pickles.
+- bytecode.py: keeps another Python's code from running. generated_methods.py: replaces such code in a dataclass.
+- older_pythons.py: loads the standard library's objects whose pickles have changed.
 - stored_names.py: the functions that stored pickles call, which must never be renamed or moved.
 - renamed.py: translates the stored names of functions and classes that have moved.
 - new_fields.py: gives a loaded object the defaults of the fields that its class has gained.

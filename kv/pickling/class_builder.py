@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from raft_actors.kv.pickling import classes
 from raft_actors.kv.pickling.classes import ClassName
+from raft_actors.kv.pickling.generated_methods import regenerate
 
 
 class WrongClassMatched(Exception):
@@ -77,6 +78,7 @@ class ClassBuilder:
             self._full_names[tracker_id] = describe(state[0])
         if tracker_id in self._stand_ins:
             set_state(cls, state)
+            regenerate(cls)
         elif is_first_fill and (found := classes.find(name := self._full_names[tracker_id])) is not cls:
             # If the name is still partial and now finds no class, the next load goes only by the tracker id.
             self._full_names[tracker_id] = name._replace(is_ambiguous=found is None and name.is_partial)

@@ -7,18 +7,25 @@ have no `tags`. The same holds for a plain default in a class with slots, and fo
 from __future__ import annotations
 
 import dataclasses
+import queue
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import MemberDescriptorType
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 Defaults: TypeAlias = dict[str, Callable[[Any], Any]]
 """By field: a function that is given the object, and returns the default."""
 
+_GAINED: Final[dict[type, Defaults]] = {
+    queue.Queue: {"is_shutdown": lambda _: False},
+    dataclasses.Field: {"doc": lambda _: None},
+}
+"""The attributes that classes of the standard library have gained since Python 3.11."""
+
 
 def defaults_of(cls: type) -> Defaults:
     """Returns the defaults that a load has to set. A default that is an attribute of the class is found anyway."""
-    defaults: Defaults = {}
+    defaults: Defaults = next((gained for base, gained in _GAINED.items() if issubclass(cls, base)), {})
     # Pydantic 2.14
     if not dataclasses.is_dataclass(cls) and type(fields := vars(cls).get("__pydantic_fields__")) is dict:
         defaults = {name: partial(_of_pydantic, each) for name, each in fields.items() if not each.is_required()}

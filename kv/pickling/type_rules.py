@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
-from raft_actors.kv.pickling import library_types
+from raft_actors.kv.pickling import iterators, library_types
 from raft_actors.kv.pickling.library_types import Rejected
 from raft_actors.kv.pickling.subclasses import container_rule, value_rule
 
@@ -54,6 +54,9 @@ ROWS: Final = [
     Row("datetime", "datetime date time timedelta", value_rule),
     Row("decimal", "Decimal", value_rule),
     Row("fractions", "Fraction", value_rule),
+    Row("itertools", "count", _always(iterators.reduce_count)),
+    Row("itertools", "cycle", _always(iterators.reduce_cycle)),
+    Row("itertools", iterators.OTHERS, _always(iterators.reject_iterator)),
     Row("pathlib", "PosixPath PurePosixPath PureWindowsPath", value_rule),
     Row("random", "Random", value_rule),
     Row("types", "SimpleNamespace", value_rule),

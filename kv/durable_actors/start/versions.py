@@ -27,6 +27,7 @@ from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start.factories import renew_factories
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.parts import saved_among
@@ -142,6 +143,7 @@ def fit(
     `MigrationFailed`, and whatever `migrate` raises."""
     saved = {name: value for name, value in saved.items() if name not in settings.transient}
     deleted = manifest.initial.keys() - saved.keys()
+    renew_factories(saved, created.attributes, actor)
     if has_to_migrate(manifest, settings):
         saved = _migrated(saved, created, manifest, settings)
     # Drop what earlier releases saved, but now counts as a resource that each `__init__` makes again: metrics (release

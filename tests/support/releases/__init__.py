@@ -33,9 +33,7 @@ class ReleaseData:
         with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
             for member in archive:  # root would otherwise give the files to their first owner
                 member.uid, member.gid, member.uname, member.gname = os.geteuid(), os.getegid(), "", ""
-            # Our own archives need no filter. Debian 12's Python 3.11.2 lacks the argument `filter`.
-            archive.extraction_filter = lambda member, _: member
-            archive.extractall(folder / release)
+            archive.extractall(folder / release, filter="fully_trusted")
         return cls(folder / release)
 
     @property

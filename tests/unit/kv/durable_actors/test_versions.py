@@ -216,19 +216,8 @@ def put_the_state_of_release_1_0_0(store: kv.Client) -> None:
     unreserved(store).put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
 
 
-CANNOT_SAVE_OLD_BYTECODE = pytest.mark.xfail(
-    raises=kv.errors.TypeMismatch,
-    reason="a known fault: cloudpickle cannot save the class `Helper` again, because its bytecode is Python 3.11's",
-)
-"""A durable actor with that class in an attribute cannot start. The mark is strict, so the test fails once the fault is
-fixed. Meanwhile, the other case checks the rest of the state, and the next test checks that the class loads."""
-
-
-@pytest.mark.parametrize("transient", [["durable_class"], pytest.param([], marks=CANNOT_SAVE_OLD_BYTECODE)], ids=str)
-def test_a_state_of_release_1_0_0_loads_with_its_once_calls(
-    store: kv.Client, monkeypatch: pytest.MonkeyPatch, transient: list[str]
-) -> None:
-    @kv.durable(across_jobs=True, transient=transient)
+def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    @kv.durable(across_jobs=True)
     class Released:
         def __init__(self) -> None:
             self.durable_class = None
@@ -245,7 +234,7 @@ def test_a_state_of_release_1_0_0_loads_with_its_once_calls(
     monkeypatch.setattr(ray_objects, "reference_to", lambda outcome: f"reference to {outcome[1]}")
     monkeypatch.setattr(ray_process, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
-    assert Released().describe() == (True, True, "reference to 5", "handle of other", None if transient else "Helper")
+    assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")
     details = [UUID(int=1), date(2026, 1, 1), Decimal(1), {"a": {1.5, b"b"}}, list(range(1001)), len, ObjectRef.nil()]
     assert Released().fill("first", details) == "filled"
     with pytest.raises(kv.InvalidArgument, match="other arguments"):

@@ -1,0 +1,68 @@
+"""Loads the objects of the standard library whose pickles have changed since Python 3.11.
+
+pickles.py asks `find` for each name in a pickle. bytecode.py deals with an older Python's code, and new_fields.py with
+the attributes that a standard class has gained.
+"""
+
+from __future__ import annotations
+
+import annotationlib
+import itertools
+import pickle
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from operator import length_hint
+from typing import Any, Final, NoReturn
+
+from raft_actors.kv import cpython
+from raft_actors.kv.errors import PythonMismatch
+
+
+class Cycle(itertools.cycle):  # type: ignore[type-arg]
+    """Has the `__setstate__` that `itertools.cycle` has lost."""
+
+    def __setstate__(self, state: tuple[list[Any], bool]) -> None:
+        seen, has_seen_all = state
+        source, own = cpython.cycle_parts(self)
+        # If the cycle has seen all items, the source has the rest of this round, which the cycle will add again.
+        own.extend(seen[: len(seen) - length_hint(source)] if has_seen_all else seen)
+
+
+class _ForwardRef:
+    """Becomes today's `ForwardRef`, an annotation in quotes, which has other slots and allows no subclass."""
+
+    __slots__ = annotationlib.ForwardRef.__slots__
+
+    def __setstate__(self: Any, state: tuple[None, dict[str, Any]]) -> None:
+        self.__class__ = annotationlib.ForwardRef
+        self.__init__(state[1]["__forward_arg__"], module=state[1]["__forward_module__"])
+
+
+_REPLACED: Final = {("itertools", "cycle"): Cycle, ("typing", "ForwardRef"): _ForwardRef}
+
+
+def find(module: str, name: str, import_: Callable[[str, str], Any]) -> Any:
+    """Returns what a name in a pickle means on this Python."""
+    try:
+        return _REPLACED.get((module, name)) or import_(module, name)
+    except AttributeError:
+        # A stored class may hold a private helper of its Python, as a `Protocol` does, that only foreign code calls.
+        if module in sys.stdlib_module_names and name.startswith("_"):
+            return partial(reject_removed, f"{module}.{name}")
+        raise
+
+
+def reject_removed(name: str, *_: Any, **__: Any) -> NoReturn:
+    """Stored pickles may name this function: never rename or move it."""
+    raise PythonMismatch(f"the value needs {name}, which only another version of Python has: write a new value")
+
+
+def explain(failure: Exception, classes: Iterable[type]) -> None:
+    """Raises `PythonMismatch` if a load has failed because an iterator among the `classes` takes no state any more."""
+    names = sorted({cls.__name__ for cls in classes if cls.__module__ == "itertools"} - {"count"})
+    if names and (isinstance(failure, pickle.UnpicklingError) or getattr(failure, "name", None) == "__dict__"):
+        raise PythonMismatch(
+            f"the value holds an iterator of itertools ({', '.join(names)}), which Python 3.14 and later cannot load: "
+            "write a new value, or let the Python that has stored the iterator replace it with a list"
+        ) from failure
