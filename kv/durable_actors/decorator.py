@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, checked
+from raft_actors.common.signatures import signature_of
 from raft_actors.errors import ConfigError
 from raft_actors.kv import TypeRule
 from raft_actors.kv.durable_actors import cpython
@@ -220,7 +221,7 @@ def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
     def mark(method: F) -> F:
         _require_unmarked(method)
         _require_no_generator(method, "once")
-        parameters = list(inspect.signature(method).parameters.values())[1:]  # without `self`
+        parameters = list(signature_of(method).parameters.values())[1:]  # without `self`
         starred = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
         names = [parameter.name for parameter in parameters if parameter.kind not in starred]
         if by not in names:

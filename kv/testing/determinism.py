@@ -24,6 +24,7 @@ from raft_actors.application.machine import StateMachine
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.common.clock import TimeLimit
+from raft_actors.common.signatures import annotation_advice
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.testing.machine_runs import LOADING, Answers, EntryStart, MachineOutcome, MachinePlan
 
@@ -160,7 +161,8 @@ def _plan(state_machine: object, commands: Iterable[bytes], queries: Iterable[by
         pickled = cloudpickle.dumps(state_machine)
     except Exception as failure:  # an object's own `__reduce__` may raise anything
         raise InvalidArgument(
-            f"{state_machine.__name__} cannot be sent to another process ({failure}): create such objects in __init__"
+            f"{state_machine.__name__} cannot be sent to another process ({failure}): "
+            + (annotation_advice(failure) or "create such objects in __init__")
         ) from failure
     modules = {
         name for each in state_machine.__mro__ for name in accumulate(each.__module__.split("."), "{}.{}".format)

@@ -9,5 +9,6 @@ generators.py     finds the generators that are running the calling code
 preflight.py      checks that a node has the system calls that members need
 process.py        keeps a process's pauses short and its memory small
 retry.py          exponential backoff
+signatures.py     reads signatures whose annotations cannot be evaluated
 system.py         all that differs between Linux and macOS
 """

@@ -5,7 +5,6 @@ ray_internals.py explains an `Ability`.
 
 from __future__ import annotations
 
-import inspect
 import os
 import random
 import socket
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
+from raft_actors.common.signatures import signature_of
 from raft_actors.network import ray_internals
 from raft_actors.network.ray_internals import Ability
 
@@ -64,7 +64,7 @@ def preassigned_agent_ports() -> Iterator[None]:
         for name in ("metrics_agent_port", "metrics_export_port"):
             options[name] = next(free_ports, 0) if has_metrics else NO_PORT
         # The node learns its last port only from a file. Only the dashboard would use that port.
-        given = inspect.signature(start_raylet).bind(*arguments, **options).arguments
+        given = signature_of(start_raylet).bind(*arguments, **options).arguments
         persist_port(given["session_dir"], given["node_id"], http_port_name, NO_PORT)
         return start_raylet(*arguments, **options)
 

@@ -12,6 +12,7 @@ import math
 from typing import Final
 
 from raft_actors.common.checks import number, plain
+from raft_actors.common.signatures import signature_of
 from raft_actors.kv import MISSING
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -110,7 +111,7 @@ def _own_method(live: LiveObject, method: object, arguments: Arguments) -> tuple
         )
     args, kwargs = arguments
     try:
-        inspect.signature(described.function, follow_wrapped=False).bind(live.actor, *args, **kwargs)
+        signature_of(described.function, follow_wrapped=False).bind(live.actor, *args, **kwargs)
     except TypeError as mismatch:
         raise InvalidArgument(f"correct the arguments of the message to {described.name}: {mismatch}") from None
     return live.current.key, described.name

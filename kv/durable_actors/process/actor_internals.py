@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import ray
 
+from raft_actors.common.signatures import signature_of
 from raft_actors.network import ray_internals
 from raft_actors.network.head import ask_head
 from raft_actors.network.ray_internals import Ability, ActorTableRow
@@ -171,7 +172,7 @@ class HandleStandIn:
 @cache
 def added_parameters() -> Sequence[str]:
     """Returns the parameters that Ray adds to the signature of every actor method, such as `_ray_trace_ctx`."""
-    return list(inspect.signature(ray_internals.sample_actor_class().method).parameters)[1:]
+    return list(signature_of(ray_internals.sample_actor_class().method).parameters)[1:]
 
 
 ACTOR_CLASSES: Final = Ability("@ray.remote:__ray_actor_class__", loss="durable actors cannot be used")
@@ -280,7 +281,7 @@ def _resolves_default_retries() -> bool:
     resolve_default_retries(Sample.method, default_retries)
     factory: Any = ray.remote(Sample)
     method_class = ray.actor.ActorMethod
-    arguments: dict[str, object] = dict.fromkeys(inspect.signature(method_class).parameters)
+    arguments: dict[str, object] = dict.fromkeys(signature_of(method_class).parameters)
     arguments["actor"] = SimpleNamespace(_actor_method_call=lambda *_, **options: options["max_task_retries"])
     arguments["decorator"] = factory.__ray_metadata__.method_meta.decorators["method"]
     arguments["max_task_retries"] = default_retries

@@ -11,6 +11,7 @@ import io
 from types import FunctionType
 from typing import Any, Final
 
+from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import ConfigError
 from raft_actors.kv.durable_actors.store import cloudpickle_in_use
 
@@ -31,6 +32,8 @@ def pickled_class(cls: type) -> bytes:
                 f"{cls.__name__} uses the script's cached function {obj.__qualname__!r}, which Ray cannot send: {_CURE}"
             )
     if isinstance(data, Exception):
+        if advice := annotation_advice(data):
+            raise ConfigError(f"{cls.__name__} cannot be pickled: {advice}") from data
         name = _unpicklable_global(reached)
         what = "an object" if name is None else f"the global {name!r}"
         raise ConfigError(f"{cls.__name__} uses {what}, which cannot be pickled ({data!s:.200}): {_CURE}") from data

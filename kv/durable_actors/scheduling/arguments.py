@@ -9,12 +9,12 @@ arguments, so the second run needs a copy that was made beforehand.
 
 from __future__ import annotations
 
-import inspect
 import io
 import uuid
 from numbers import Integral
 from typing import Any, Final, TypeAlias
 
+from raft_actors.common.signatures import signature_of
 from raft_actors.kv.durable_actors.process.actor_internals import added_parameters
 from raft_actors.kv.durable_actors.scheduling.copies import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
@@ -36,7 +36,7 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
     `InvalidArgument`."""
     assert method.once_by is not None
     # None stands for `self`.
-    bound = inspect.signature(method.function).bind(None, *args, **kwargs)
+    bound = signature_of(method.function).bind(None, *args, **kwargs)
     bound.apply_defaults()
     for name in added_parameters():  # Ray's own parameters, such as `_ray_trace_ctx`, are not the user's arguments
         bound.arguments.pop(name, None)

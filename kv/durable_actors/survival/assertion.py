@@ -17,6 +17,7 @@ from ray import cloudpickle
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import checked, number
+from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import ConfigError
 from raft_actors.kv import Config
 from raft_actors.kv.durable_actors.calls.methods import WRAPPED
@@ -159,9 +160,10 @@ def _pickled(case: CrashTestCase) -> bytes:
         try:
             return dumps(case)
         except Exception as failure:  # the user's objects may raise anything
+            advice = annotation_advice(failure) or "create that object inside the scenario, or pass a function as args="
             raise ConfigError(
                 f"each run has its own process, but the class, the scenario or an argument cannot be pickled "
-                f"({failure}): create that object inside the scenario, or pass a function as args="
+                f"({failure}): {advice}"
             ) from failure
 
 

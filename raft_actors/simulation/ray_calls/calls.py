@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from ray.exceptions import TaskCancelledError
 
+from raft_actors.common.signatures import signature_of
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, RayWorker, Ref, calling_worker, failure
 from raft_actors.simulation.tasks.process import ProcessEnded, TaskProcess
@@ -48,7 +49,7 @@ class RemoteCall:
         """`function` is only examined. A method comes with a placeholder for `self`."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             reject(f"the generator {name}", "return a list")
-        inspect.signature(function).bind(*args, **kwargs)
+        signature_of(function).bind(*args, **kwargs)
         self.caller, self.name, self.retries = caller, name, retries
         self._keywords = list(kwargs)
         caller.cluster.call_count += 1

@@ -26,6 +26,7 @@ from inspect import Parameter, Signature
 from itertools import chain
 from typing import Any, Final, cast
 
+from raft_actors.common.signatures import annotation_advice
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.durable_actors.collection_keys import CollectionPlan, StoredParameter
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
@@ -234,8 +235,8 @@ class MapSender:
 
     def _reject_row(self, position: int, cause: Exception) -> None:
         error = InvalidArgument(
-            f"an argument of row {position} cannot be pickled ({type(cause).__name__}), so the row was not sent: pass "
-            "another value"
+            f"an argument of row {position} cannot be pickled ({type(cause).__name__}), so the row was not sent: "
+            + (annotation_advice(cause) or "pass another value")
         )
         error.__cause__ = cause
         with self._lock:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from raft_actors.common.signatures import annotation_advice
 from raft_actors.kv.durable_actors.store import Rejected
 from raft_actors.kv.errors import TypeMismatch
 
@@ -35,7 +36,7 @@ class Unsaveable(Exception):
                 "it has changed while it was pickled", "let a thread change it only inside `with kv.atomic(self):`"
             )
         self.reason = str(cause) if isinstance(cause, Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
-        self.advice = cause.advice if isinstance(cause, Rejected) else None
+        self.advice = cause.advice if isinstance(cause, Rejected) else annotation_advice(cause)
 
 
 def cannot_be_saved(failures: Mapping[str, Unsaveable], dispensable: Mapping[str, str] | None = None) -> TypeMismatch:
