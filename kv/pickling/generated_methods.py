@@ -29,7 +29,7 @@ def regenerate(cls: Any) -> None:
     if "__dataclass_fields__" in vars(cls):
         twin = _dataclass_like(cls)
     elif "_field_defaults" in vars(cls):
-        twin = collections.namedtuple(cls.__name__, cls._fields, rename=True, defaults=cls.__new__.__defaults__)  # type: ignore[misc]
+        twin = _named_tuple_like(cls)
     else:
         return
     for name in vars(twin).keys() & stale:
@@ -49,6 +49,10 @@ def _is_stale(name: str, attribute: Any) -> bool:
     function = inspect.unwrap(attribute)
     first_names = ("<lambda>",) if name == "__new__" else ("__create_fn__.", "namedtuple.")
     return is_foreign(function) and function.__code__.co_qualname.startswith(first_names)
+
+
+def _named_tuple_like(cls: Any) -> type:
+    return collections.namedtuple(cls.__name__, cls._fields, rename=True, defaults=cls.__new__.__defaults__)
 
 
 def _dataclass_like(cls: Any) -> type:

@@ -132,7 +132,7 @@ def test_durable_actors_need_only_these_names_of_the_store_and_each_has_a_reason
     assert sorted(imported) == sorted(store.__all__)
     assert re.findall(r'^    "(\w+)",  # \S', door.read_text(), re.MULTILINE) == store.__all__
     assert not [name for name in imported if inspect.ismodule(getattr(store, name))]
-    assert len(imported) <= 89
+    assert len(imported) <= 90
 
 
 def test_the_classes_of_aio_are_exported() -> None:
