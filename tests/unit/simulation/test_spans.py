@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import json
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -456,3 +457,80 @@ def test_an_unrecorded_store_takes_spans_and_checks_their_names() -> None:
             assert store.transact(lambda tx: tx.get("k", 5)) == 5
         with pytest.raises(ConfigError, match="pass a str"):
             store.span(17)  # type: ignore[arg-type]
+
+
+def spans_of_keys(run: Run) -> dict[str, str | None]:
+    names = dict(zip(run.spans["span_id"], run.spans["op"], strict=True))
+    return {key: names.get(span) for key, span in zip(run.ops["key"], run.ops["span_id"], strict=True)}
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_span_in_a_generator_has_its_operations_and_not_its_consumers(is_moved: bool) -> None:
+    with simulate(seed=1, members=1) as sim:
+        store = sim.connect()
+
+        def stream(name: str) -> Iterator[object]:
+            with store.span(name):
+                yield store.put(f"{name}/first", 1)
+                yield store.put(f"{name}/second", 1), store.delete_prefix("delete_prefix/")
+
+        @contextlib.contextmanager
+        def request() -> Iterator[None]:
+            with store.span("request"):
+                yield
+
+        with request():
+            for number, running in enumerate([stream("left"), stream("right")] * 3):
+                with store.span("step"):
+                    contextvars.Context().run(next, running, None) if is_moved else next(running, None)
+                    store.put(f"step/{number}", 1)
+                store.put(f"request/{number}", 1)
+    found = {key: span for key, span in spans_of_keys(sim.run).items() if isinstance(key, str)}
+    assert len(found) >= 16
+    assert found == {key: key.partition("/")[0] for key in found}
+
+
+def test_a_span_in_an_async_generator_has_the_tasks_that_it_awaits() -> None:
+    with simulate(seed=1, members=1) as sim:
+        store = sim.connect().aio
+
+        async def stream() -> AsyncIterator[object]:
+            async with store.span("stream"):
+                yield await asyncio.gather(store.put("a", 1))
+
+        async def consume() -> None:
+            async for _ in stream():
+                await asyncio.gather(store.put("b", 1))
+
+        sim.gather(consume())
+    assert spans_of_keys(sim.run) == {"a": "stream", "b": None}
+
+
+@pytest.fixture
+def in_a_span() -> Iterator[tuple[Any, kv.Client]]:
+    with simulate(seed=1, members=1) as sim, (store := sim.connect()).span("test"):
+        yield sim, store
+
+
+def test_a_fixtures_span_covers_its_test(in_a_span: tuple[Any, kv.Client]) -> None:
+    sim, store = in_a_span
+    store.put("a", 1)
+    assert sim.run.ops["span_id"].notna().tolist() == [True]
+
+
+def test_tasks_that_share_a_span_object_keep_their_own_rows() -> None:
+    with simulate(seed=1, members=1) as sim:
+        span = sim.connect().span("job")
+
+        async def work(start_s: int) -> None:
+            await asyncio.sleep(start_s)
+            async with span:
+                await asyncio.sleep(4)
+                span.tag(start_s=start_s)
+
+        sim.gather(*map(work, range(4)))
+    spans = sim.run.spans.sort_values("t_invoke")
+    assert spans["latency_ms"].tolist() == pytest.approx([4000] * 4, abs=1)
+    assert [json.loads(tags) if isinstance(tags, str) else tags for tags in spans["tags"]] == [
+        {"start_s": start_s} for start_s in range(4)
+    ]
