@@ -70,7 +70,14 @@ def serve_once(name: str, *, is_lost: bool) -> tuple[object, list[str], list[str
 
     async def main() -> None:
         asgi = {"spec_version": "2.4"}
-        request = {"type": "http", "asgi": asgi, "method": "GET", "path": f"/{name}", "query_string": b"", "headers": []}
+        request = {
+            "type": "http",
+            "asgi": asgi,
+            "method": "GET",
+            "path": f"/{name}",
+            "query_string": b"",
+            "headers": [],
+        }
         try:
             await application(store)(request, asyncio.Event().wait, send)
         except (kv.LeaseEnded, asyncio.CancelledError) as error:

@@ -146,7 +146,7 @@ class InPlaceLoad:
             original = self.originals[name]
             # Notify a condition in a new thread, because the thread that has its lock may wait for the start's end.
             if type(original) is threading.Condition:
-                start_daemon("kv-durable-wake", _notify, args=(original,))
+                start_daemon("kv-durable-wake", _notify, original)
             elif isinstance(original, queue.Queue) or (isinstance(original, threading.Event) and original.is_set()):
                 for condition in _conditions(original):
                     _notify(condition)
