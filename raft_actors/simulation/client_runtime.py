@@ -8,9 +8,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
+from raft_actors.client.operation import Operation, OperationKind
 from raft_actors.client.route import Servers
+from raft_actors.client.sender import GroupClient
 from raft_actors.common.clock import ClientRuntime, Step, TimedQueue, Worker
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, UnsupportedEnvironment
@@ -210,6 +212,29 @@ class SimulatedServers(Servers):
                     "never advance: sleep between the calls, or simulate with a client_ms above 0 in Durations"
                 )
         done(answer)
+
+
+class TaskClient(GroupClient):
+    """Adds the task to `unwaiting` if it begins a write without blocking. `batch_writes` is that of `simulate`."""
+
+    def __init__(self, unwaiting: set[str], batch_writes: bool, label: str, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._unwaiting, self._batch_writes, self._label, self._is_direct = unwaiting, batch_writes, label, False
+
+    def begin_direct(self, *arguments: Any, **options: Any) -> Any:
+        self._is_direct = True
+        try:
+            return super().begin_direct(*arguments, **options)
+        finally:
+            self._is_direct = False
+
+    def _enqueue(self, operation: Operation) -> None:
+        super()._enqueue(operation)
+        if operation.kind is OperationKind.COMMAND and not (self._is_direct or self.is_own_thread):
+            self._unwaiting.add(self._label)
+            if not self._batch_writes:
+                self._wake()
+                cast("SimulatedRuntime", self.runtime).wait_until(lambda: operation.outcome is not None, None)
 
 
 class TaskServers(SimulatedServers):

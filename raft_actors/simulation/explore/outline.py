@@ -35,6 +35,10 @@ class Outline:
     """The line of code at each point that `explore` defines, by its microsecond and task. With the drivers'."""
     missed_crash_points: dict[str, Place | None] = field(default_factory=dict)
     """By task: a line that changes the outside world, in a turn with two such changes."""
+    unreadable: type | None = None
+    """The class of a part of the outside world whose changes cannot be seen."""
+    unwaiting_tasks: set[str] = field(default_factory=set)
+    """The tasks that have begun a write without blocking, so that no kill could come before their next step."""
     has_calls: bool = False
     has_begun_task: bool = False
     has_task_calls: bool = False
@@ -42,6 +46,10 @@ class Outline:
     """How tasks have called the store, such as "submit", even after `heal`. "reply" means a remote call's end."""
     has_stale_reads: bool = False
     stall_points: list[StallPoint] = field(default_factory=list)
+
+    @property
+    def killable(self) -> list[str]:
+        return [task for task in self.tasks if task not in self.drivers]
 
 
 class _Watcher:
@@ -129,6 +137,7 @@ class _Watcher:
         outline.drivers = sim._ray.drivers  # a task may turn out to be one after `heal`
         outline.tasks = list(map(str, sim._tasks))
         outline.ray_tasks = {str(label) for label, task in sim._tasks.items() if not task.is_plain}
+        outline.unreadable, outline.unwaiting_tasks = self._outside.unreadable, set(sim._unwaiting_tasks)
         outline.has_begun_task = any(task.has_begun for task in sim._tasks.values())
 
 
@@ -183,6 +192,13 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
             "the scenario starts Ray tasks or actors, but none of their calls ends before the scenario ends or calls "
             "heal(), so no fault could hit one: wait for them with ray.get in the driver, wait for the driver with "
             "sim.gather, and call sim.faults.heal() only before the final checks"
+        )
+    sim._ray.variables.require_unchanged_closures(outline.killable)
+    if (kind := outline.unreadable) is not None and outline.killable:
+        raise ConfigError(
+            f"an object of sim.outside is or holds a {kind.__module__}.{kind.__qualname__}, whose changes explore "
+            "cannot see, so no kill would follow them: let a list or a dict stand for it, or wrap it in a class whose "
+            "__getstate__ returns its content"
         )
     for task, place in outline.missed_crash_points.items():
         if task not in outline.drivers:

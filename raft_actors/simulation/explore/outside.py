@@ -11,14 +11,36 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Mapping
-from types import FrameType
+from contextlib import suppress
+from pathlib import PurePath
+from types import FrameType, MappingProxyType
 from typing import Any, Final
 
 from raft_actors.simulation.places import Place, is_users
-from raft_actors.simulation.tasks.variables import FUNCTION_ATTRIBUTES, Variables
+from raft_actors.simulation.tasks.variables import CACHE, FUNCTION_ATTRIBUTES, Variables, pickled_parts
 
 CHECKS_PER_STEP: Final = 3
 """From one line to another, in one turn. Each check pickles the outside world, which would make a long loop slow."""
+STATELESS: Final = ("raft_actors", "ray", "_thread", "_abc", "_contextvars", "weakref", "_struct")
+"""The packages whose objects, such as locks and handles, hold nothing of the outside world."""
+
+
+class _OutsideWorld(Variables):
+    """Reads the objects of installed packages too, and notes what it cannot read."""
+
+    unreadable: type | None = None
+
+    def _state_of(self, thing: Any, kind: type) -> list[Any]:
+        """A method may use a `functools.cache`, which belongs to its process and not to the outside world."""
+        return [thing.__wrapped__] if kind is CACHE else super()._state_of(thing, kind)
+
+    def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
+        if str(kind.__module__).partition(".")[0] not in STATELESS:
+            if not issubclass(kind, PurePath):  # its state is on the disk
+                with suppress(Exception):
+                    return list(thing.items()) if kind is MappingProxyType else pickled_parts(thing)
+            self.unreadable = self.unreadable or kind
+        return [id(thing)]
 
 
 class OutsideChanges:
@@ -26,6 +48,8 @@ class OutsideChanges:
 
     def __init__(self, outside: Mapping[int, object]) -> None:
         self._outside = outside
+        self.unreadable: type | None = None
+        """The class of a part of the outside world whose changes cannot be seen."""
 
     def begin_turn(self) -> None:
         self.state, self._steps = self._read(), Counter[object]()
@@ -58,5 +82,8 @@ class OutsideChanges:
             self.places.append(self._line)
 
     def _read(self) -> object:
-        """A method may use a `functools.cache`, which belongs to its process and not to the outside world."""
-        return Variables({}, counts_caches=False).read(self._outside) if self._outside else None
+        state = (world := _OutsideWorld({})).read(self._outside) if self._outside else None
+        if state is not None:  # a string never changes, so it can only name something that does
+            is_name = any(isinstance(each, str) for each in self._outside.values())
+            self.unreadable = self.unreadable or world.unreadable or (str if is_name else None)
+        return state

@@ -34,14 +34,15 @@ LONG_EVERY: Final = 4
 """One in this many aimed runs is replaced."""
 
 
-def crash_trials(calm: Trial, outline: Outline) -> list[Trial]:
+def crash_trials(*calm_runs: tuple[Trial, Outline]) -> list[Trial]:
     """Returns a run with one kill for each crash point. Every line has its turn before any has another."""
-    hits, turns = Counter[object](), dict[tuple[float, float, str, str], int]()
-    for (at_us, task), line in outline.crash_points.items():
-        if task not in outline.drivers:
-            turns[at_us / 1e6, RESTART_S, "kill", task] = hits[line]
-            hits[line] += 1
-    return [replace(calm, faults=[kill]) for kill in sorted(turns, key=turns.__getitem__)]
+    hits, turns = Counter[object](), list[tuple[int, Trial]]()
+    for number, (calm, outline) in enumerate(calm_runs):
+        for (at_us, task), line in outline.crash_points.items():
+            if task not in outline.drivers:
+                turns.append((hits[number, line], replace(calm, faults=[(at_us / 1e6, RESTART_S, "kill", task)])))
+                hits[number, line] += 1
+    return [trial for _, trial in sorted(turns, key=lambda turn: turn[0])]
 
 
 def trials(calm: Trial, outline: Outline) -> Iterator[Trial]:

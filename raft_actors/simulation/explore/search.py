@@ -44,10 +44,11 @@ def explore(
     """Runs a scenario in many simulations under random faults, and shrinks the first failure to the fewest faults.
 
     A first run has no faults, and shows the scenario's *crash points*: the moments before and after each write, remote
-    call and reply of a task or an actor, and after each change of an object of `sim.outside`. Every other run tries a
-    kill at the next of them. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate
-    members; slow down disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each
-    fault ends by itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
+    call and reply of a task or an actor, and after each change of an object of `sim.outside`. If writes leave in
+    batches, a run with `batch_writes=False` adds the points between them. Every other run tries a kill at the next
+    point. The remaining runs cut clients off; kill and pause the tasks; kill, pause and separate members; slow down
+    disks; lose, repeat and reorder messages; and stall tasks briefly, to reorder their calls. Each fault ends by
+    itself. Most runs take frequent snapshots, unless `config` sets `snapshot_log_bytes`.
 
     Any error that leaves the scenario is a failure, and so is a member that was stopped for its state or for its
     class's error. After three seconds, the progress is printed to stderr.
@@ -76,7 +77,8 @@ def explore(
     Returns:
         What was tried without finding a failure, which is no proof that there is none: the number of "runs", of
         "crash_points" and of "crash_points_tried", and in "faults" how many of each kind took effect. If all crash
-        points were tried, no single crash at a call breaks the first run's order of events.
+        points were tried, no single crash at a call breaks the first run's order of events. That excludes the tasks in
+        "drivers_never_killed": plain functions that use Ray. Pass `ray.remote(main)` to have them killed too.
 
     Raises:
         Counterexample: A run has failed. The message has the remaining faults, the calls to the store around them, and
@@ -86,8 +88,9 @@ def explore(
             calls the store before `heal`, the scenario returns a coroutine or a generator, a thread calls the simulated
             store, a real store's client is used, or `connect`, `start` or `shutdown` is called outside a task. Or
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
-            a call before `heal`. Or a task changes its argument or a variable of your module that `sim.outside` has not
-            wrapped, or changes the outside world twice without waiting.
+            a call before `heal`. Or a task changes its argument, its closure or a variable of your module that
+            `sim.outside` has not wrapped, or changes the outside world twice without waiting. Or an outside object
+            hides its changes, as a file does.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -117,8 +120,15 @@ def _search(
             recorded, steps = run_and_log_calls(calm, record_dir)
             run, story = _run_of(recorded), frame_of(steps)
             raise Counterexample(message, code=code, faults=[], runs=0, run=run, story=story) from flaw
-    calm = replace(calm, calm_s=first.ended_s)
-    crashes, others = crash_trials(calm, outline), trials(calm, outline)
+    calm_runs = [(replace(calm, calm_s=first.ended_s), outline)]
+    if outline.unwaiting_tasks - outline.drivers and calm.options.get("batch_writes", True):
+        # On Ray a write may leave while its task computes, but here computing takes no time, so it needs this run.
+        second, unbatched = first_run(replace(calm, options={**calm.options, "batch_writes": False}), AppliedCommands())
+        if second.error is not None:
+            raise _counterexample(second, 0, second, unbatched.length_s, record_dir, show)
+        if unbatched.crash_points.keys() != outline.crash_points.keys():
+            calm_runs.append((replace(second.trial, calm_s=second.ended_s), unbatched))
+    crashes, others = crash_trials(*calm_runs), trials(*calm_runs[0])
     effective, tried_count = Counter[str](), min(len(crashes), runs // 2)
     for number in range(1, runs + 1):
         is_crash = number % 2 == 1 and number // 2 < tried_count
@@ -134,7 +144,8 @@ def _search(
                 "between runs, as in a global or a file, and create or reset it in the scenario instead"
             )
     faults = dict(effective.most_common())
-    return {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
+    tried = {"runs": runs, "crash_points": len(crashes), "crash_points_tried": tried_count, "faults": faults}
+    return tried | {"drivers_never_killed": sorted(outline.drivers)}
 
 
 def _check_arguments(scenario: object, runs: object, seed: object) -> None:

@@ -84,6 +84,8 @@ class Trial:
             error = failure
         if (misuse := sim._time.misuse) is not None:
             raise ConfigError(f"the scenario cannot be explored: {misuse}") from misuse
+        restarted = [label for label, task in sim._tasks.items() if task.processes[1:]]
+        sim._ray.variables.require_unchanged_closures(each for each in restarted if each not in sim._ray.drivers)
         stopped = None if error is None else member_failure(sim._world)
         return TrialResult(self, sim, ended_s, error, stopped)
 

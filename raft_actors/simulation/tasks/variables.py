@@ -1,18 +1,19 @@
 """Keeps the variables of a user's modules and classes from surviving a crash, although all processes share them.
 
 Each process has its own `functools.cache`s, and an actor also its own class attributes. Any other change of a variable
-that the tasks' code names, or of a task's argument, ends a search. With a fresh copy, a check of a global list of
-emails would pass in silence.
+that the tasks' code names, of a task's argument, or of the closure of a task that can be killed, ends a search. With a
+fresh copy, a check of a global list of emails would pass in silence.
 """
 
 from __future__ import annotations
 
+import copyreg
 import functools
 import inspect
 import itertools
 import pickle
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from importlib.util import find_spec
@@ -34,31 +35,34 @@ CHANGED: Final = (
 )
 FUNCTION_ATTRIBUTES: Final = ("__func__", "fget", "fset")
 """Where a static method, a class method and a property keep their functions."""
-_CACHE: Final[Any] = type(functools.cache(len))
+CLOSURE: Final = "a variable in the closure or the partial of the task {!r}"
+CACHE: Final[Any] = type(functools.cache(len))
 
 
 class Variables(pickle.Pickler):
     """Compares hashes of pickles, because a pickler reads large tables quickly, and skips what its memo holds."""
 
-    def __init__(self, outside: Mapping[int, object], *, counts_caches: bool = True) -> None:
-        self._counts_caches = counts_caches
+    def __init__(self, outside: Mapping[int, object]) -> None:
         self._outside, self._hash, self._hashes = outside, sha256(), dict[tuple[str, int], bytes]()
         super().__init__(SimpleNamespace(write=lambda data: self._hash.update(data)), protocol=4)  # noqa: PLW0108
         self._roots: list[object] = []
         """The functions and the arguments of `Simulation.task`."""
         self._arguments: list[tuple[str, int, object]] = []
         """Each task's arguments, as a named variable for the queue of `read`."""
+        self._closures: dict[str, bool] = {}
+        """By the name of each task's closure: whether it has changed. A driver may collect results there."""
         self.caches: dict[tuple[Any, str], Any] = {}
         """By module or class, and name."""
         self.is_check_due = False
         """Set for a new task, and by a kill: the next process might undo a change that the killed one has left."""
 
     def watch(self, label: str, function: object, arguments: tuple[object, ...]) -> None:
-        """The object of a method counts as an argument. A function's closure belongs to the scenario."""
+        """The object of a method counts as an argument."""
         passed = [function, *arguments]
         passed += [each.__self__ for each in passed if isinstance(each, MethodType)]
         values = [each for each in passed if not isinstance(each, FunctionType | MethodType | functools.partial)]
-        self._arguments.append((f"an argument of the task {label!r}", 0, values))
+        self._arguments += [(f"an argument of the task {label!r}", 0, values), (CLOSURE.format(label), 0, passed)]
+        self._closures[CLOSURE.format(label)] = False
         self._roots += passed
         self.is_check_due = True
 
@@ -74,8 +78,16 @@ class Variables(pickle.Pickler):
         before, self._hashes = self._hashes, {}
         for key, found in (hashes := self.read(self._roots) if before and this_thread.note_misuse else {}).items():
             if key[0] and before.get(key, found) != found and this_thread.note_misuse:
-                this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
+                if key[0] in self._closures:
+                    self._closures[key[0]] = True
+                else:
+                    this_thread.note_misuse(ConfigError(CHANGED.format(key[0])))
         return hashes
+
+    def require_unchanged_closures(self, tasks: Iterable[object]) -> None:
+        """Raises `ConfigError`. Only the end of a run shows which tasks are drivers, so `check` cannot do that."""
+        for name in filter(self._closures.get, map(CLOSURE.format, tasks)):
+            raise ConfigError(f"the scenario cannot be explored: {CHANGED.format(name)}")
 
     def read(self, roots: object) -> dict[tuple[str, int], bytes]:
         """Returns a hash for each variable's name and namespace. A value without a name only leads to others."""
@@ -84,6 +96,7 @@ class Variables(pickle.Pickler):
         for name, space, value in self._queue:
             if not name or (name, space) not in hashes:
                 self.memo, self._hash = {key: (0, thing) for key, thing in self._outside.items()}, sha256()
+                self._is_in_closure = name in self._closures
                 with suppress(RecursionError):
                     self.dump(value)
                 hashes[name, space] = self._hash.digest()
@@ -101,20 +114,25 @@ class Variables(pickle.Pickler):
             if kind is FunctionType and is_users(thing):  # `ray.remote` sets a function's `__signature__`
                 cells = [cell.cell_contents for cell in thing.__closure__ or () if cell != CellType()]
                 return [id(thing), thing.__defaults__, thing.__kwdefaults__, vars(thing) | {"__signature__": 0}, cells]
-            return [id(thing), vars(thing).get("__wrapped__")]
+            is_local = self._is_in_closure and "<locals>" in getattr(thing, "__qualname__", "") and is_users(thing)
+            methods = [each for each in vars(thing).values() if is_local and hasattr(type(each), "__get__")]
+            return [id(thing), vars(thing).get("__wrapped__"), methods, is_local and thing.__bases__]
         if issubclass(kind, RemoteFunction | ActorClass):  # `Till.count += 1` sets an attribute of the latter
             return [kind, {name: each for name, each in vars(thing).items() if not name.startswith("_")}]
         if kind in (staticmethod, classmethod, property, itertools.count):  # these cannot be pickled
             return [repr(thing), *(getattr(thing, name, None) for name in FUNCTION_ATTRIBUTES)]
-        if kind is _CACHE:
-            return [thing.__wrapped__, self._counts_caches and thing.cache_info().currsize]
+        if kind is CACHE:
+            return [thing.__wrapped__, thing.cache_info().currsize]
         if kind is GeneratorType:
             return [id(thing), inspect.getgeneratorstate(thing)]
+        return self._state_of_object(thing, kind)
+
+    def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
         package = str(kind.__module__).partition(".")[0]
         is_container = issubclass(kind, Collection) and package not in ("ray", "raft_actors")
         if is_container or package in sys.stdlib_module_names or is_users(kind):
             with suppress(Exception):
-                return [*(parts := thing.__reduce_ex__(4))[:3], *(list(each or ()) for each in parts[3:5])]
+                return pickled_parts(thing)
         return [id(thing)]
 
     def _find_variables(self, thing: Any) -> None:
@@ -142,8 +160,14 @@ class Variables(pickle.Pickler):
             # A method of a local class may close over variables of the scenario.
             is_local = "<locals>" in getattr(owner, "__qualname__", "") and hasattr(type(value), "__get__")
             self._queue.append(("" if is_local else f"{getattr(owner, '__name__', '')}.{name}", id(owner), value))
-            if type(value) is _CACHE and getattr(owner, "__dict__", {}).get(name) is value:
+            if type(value) is CACHE and getattr(owner, "__dict__", {}).get(name) is value:
                 self.caches[owner, name] = value
+
+
+def pickled_parts(thing: Any) -> list[Any]:
+    """Returns what a pickle of the object would hold. Raises if it cannot be pickled."""
+    parts = reduce(thing) if (reduce := copyreg.dispatch_table.get(type(thing))) else thing.__reduce_ex__(4)
+    return [*parts[:3], *(list(each or ()) for each in parts[3:5])]
 
 
 def swap(own: dict[tuple[Any, str], Any]) -> None:

@@ -7,6 +7,7 @@ import itertools
 import re
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -44,7 +45,7 @@ def failure_of(scenario: Any, **options: Any) -> Counterexample:
 def fails_at_a_crash_point(scenario: Any) -> bool:
     first, outline = first_run(Trial(scenario=scenario, seed=0, options={"members": 1}), AppliedCommands())
     assert first.error is None
-    return any(isinstance(run.run().error, AssertionError) for run in schedule.crash_trials(first.trial, outline))
+    return any(isinstance(run.run().error, AssertionError) for run in schedule.crash_trials((first.trial, outline)))
 
 
 @ray.remote
@@ -275,20 +276,23 @@ class TestCrashPoints:
 
         assert fails_at_a_crash_point(scenario)
 
-    def test_a_kill_that_misses_is_no_pass(self) -> None:
-        done: set[int] = set()
+    def test_a_kill_that_misses_is_no_pass(self, tmp_path: Path) -> None:
+        done = tmp_path / "done"
 
         def work() -> None:
-            if not done:
+            if not done.exists():
                 kv.connect(timeout_s=None).put("a", 1)
-                done.add(1)
+                done.touch()
 
         def scenario(sim: Sim) -> None:
             sim.gather(sim.task(work))
 
         with pytest.raises(ConfigError, match="run 1 differs from the first run"):
             explore(scenario, members=1, runs=4)
-        assert explore(lambda sim: (done.clear(), scenario(sim)), members=1, runs=4)["crash_points_tried"] == 2
+        assert (
+            explore(lambda sim: (done.unlink(missing_ok=True), scenario(sim)), members=1, runs=4)["crash_points_tried"]
+            == 2
+        )
 
     def test_a_long_task_has_the_time_to_start_again(self) -> None:
         def work() -> None:

@@ -1,0 +1,243 @@
+"""`explore` kills a task after each of its writes, and rejects state whose changes it cannot see."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import io
+import itertools
+import logging
+import queue
+import re
+import sqlite3
+import threading
+import time
+from abc import ABC
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+import ray
+
+from raft_actors import ConfigError, Counterexample, explore, kv
+from raft_actors.simulation.explore import search, shrinking
+from raft_actors.simulation.explore.machine_check import AppliedCommands
+from raft_actors.simulation.explore.outline import first_run
+from raft_actors.simulation.explore.trial import Trial
+from tests.support.simulation.planted_bugs import Sim
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def _only_crash_points(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other runs repeat the first one's result, which saves their time, and keeps them from finding the bugs."""
+    monkeypatch.setattr(shrinking, "RUNS_MAX", 0)
+
+    def trials(calm: Trial, _: object) -> Iterator[object]:
+        return itertools.repeat(SimpleNamespace(run=functools.cache(calm.run)))
+
+    monkeypatch.setattr(search, "trials", trials)
+
+
+def two_submits(store: kv.Client, _: list[int]) -> None:
+    store.submit_put("done", True)
+    store.submit_put("result", 1)
+
+
+def submit_and_put(store: kv.Client, _: list[int]) -> None:
+    store.submit_put("done", True)
+    store.put("result", 1)
+
+
+def gathered(store: kv.Client, _: list[int]) -> None:
+    async def write() -> None:
+        await asyncio.gather(store.aio.put("done", True), store.aio.put("result", 1))
+
+    asyncio.run(write())
+
+
+def one_key_twice(store: kv.Client, _: list[int]) -> None:
+    store.submit_put("done", False)
+    store.submit_put("done", True)
+    store.submit_put("result", 1)
+
+
+def submit_and_outside(store: kv.Client, sent: list[int]) -> None:
+    store.submit_put("done", True)
+    sent.append(1)
+
+
+def result_first(store: kv.Client, _: list[int]) -> None:
+    store.submit_put("result", 1)
+    store.submit_put("done", True)
+
+
+def marked(write: Callable[[kv.Client, list[int]], None], *, is_remote: bool = False) -> Callable[[Sim], None]:
+    def work(sent: list[int]) -> None:
+        with kv.connect(timeout_s=None) as store:
+            if not store.get("done"):
+                write(store, sent)
+
+    def scenario(sim: Sim) -> None:
+        sent = sim.outside(list[int]())
+        sim.gather(sim.task((lambda: ray.get(ray.remote(work).remote(sent))) if is_remote else lambda: work(sent)))
+        sim.faults.heal()
+        assert sent or sim.connect().get("result"), "done, and no result"
+
+    return scenario
+
+
+class TestWrites:
+    @pytest.mark.parametrize("write", [two_submits, submit_and_put, gathered, one_key_twice, submit_and_outside])
+    def test_a_kill_follows_each_one_and_the_code_repeats_it(self, write: Any) -> None:
+        scenario = marked(write, is_remote=write is submit_and_put)
+        with pytest.raises(Counterexample, match="done, and no result") as raised:
+            explore(scenario, members=1, runs=30)
+        with pytest.raises(AssertionError, match="done, and no result"):
+            exec(raised.value.code, {"scenario": scenario})
+
+    def test_the_right_order_passes(self) -> None:
+        tried = explore(marked(result_first), members=1, runs=30)
+        assert tried["crash_points_tried"] == tried["crash_points"] >= 6
+
+    def test_awaited_writes_get_no_second_set_of_crash_points(self) -> None:
+        async def work() -> None:
+            await kv.connect(timeout_s=None).aio.put("a", 1)
+
+        assert explore(lambda sim: sim.gather(sim.task(work)), members=1, runs=1)["crash_points"] == 2
+
+
+def order(remembered: dict[str, int]) -> None:
+    store = kv.connect(timeout_s=None)
+    if "id" not in remembered:
+        remembered["id"] = store.counter("ids").add()
+    store.put(f"orders/{remembered['id']}", "tea")
+
+
+def with_nonlocal(_: object) -> Callable[[], None]:
+    count = 0
+
+    def work() -> None:
+        nonlocal count
+        count += 1
+        order({})
+
+    return work
+
+
+def with_local_class(state: dict[str, int]) -> Callable[[], None]:
+    class Base:
+        def work(self) -> None:
+            order(state)
+
+    class Worker(Base):
+        pass
+
+    return lambda: Worker().work()
+
+
+def look_at(scenario: Callable[[Sim], object]) -> None:
+    """Makes only the first run, which must pass."""
+    assert first_run(Trial(scenario=scenario, seed=0, options={"members": 1}), AppliedCommands())[0].error is None
+
+
+class TestClosures:
+    @pytest.mark.parametrize(
+        "make",
+        [
+            lambda state: lambda: order(state),
+            lambda state: functools.partial(order, state),
+            lambda state: functools.partial(order, remembered=state),
+            lambda state: lambda remembered=state: order(remembered),
+            lambda state: functools.partial(lambda work: work(), lambda: order(state)),
+            with_nonlocal,
+            with_local_class,
+        ],
+    )
+    def test_a_change_is_rejected(self, make: Any) -> None:
+        with pytest.raises(ConfigError, match=r"closure or the partial of the task 'task-1',.*sim\.outside"):
+            look_at(lambda sim: sim.gather(sim.task(make({}))))
+
+    def test_the_advice_is_accepted(self) -> None:
+        look_at(lambda sim: sim.gather(sim.task(functools.partial(order, sim.outside({})))))
+
+    def test_a_change_that_only_follows_a_kill_is_rejected(self) -> None:
+        def scenario(sim: Sim) -> None:
+            seen = list[int]()
+
+            def work() -> None:
+                if kv.connect(timeout_s=None).counter("starts").add() > 1:
+                    seen.append(1)
+
+            sim.gather(sim.task(work))
+
+        with pytest.raises(ConfigError, match="closure"):
+            explore(scenario, members=1, runs=4)
+
+    def test_a_driver_and_a_final_check_collect_results_and_the_pass_names_the_driver(self) -> None:
+        def scenario(sim: Sim) -> None:
+            results = list[object]()
+
+            def main() -> None:
+                results.append(kv.connect(timeout_s=None).get("a"))
+                results.append(ray.get(ray.remote(lambda: 7).remote()))
+
+            sim.gather(sim.task(main, label="main"))
+            sim.faults.heal()
+            sim.gather(sim.task(lambda: results.append(8)))
+            assert results == [None, 7, 8]
+
+        assert explore(scenario, members=1, runs=2)["drivers_never_killed"] == ["main"]
+
+
+class Ledger(ABC):  # noqa: B024
+    """Has what a plain object may hold beside its data."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self.database, self.log, self.word = database, logging.getLogger("ledger"), re.compile("a")
+        self.locks = threading.Lock(), threading.RLock(), threading.Condition(), threading.Event()
+        self.others = queue.Queue[int](), io.StringIO(), mock.MagicMock(), asyncio.Lock()
+        database.execute("CREATE TABLE ledger (line)")
+
+    def add(self, line: str) -> None:
+        with self.locks[0]:
+            self.database.execute("INSERT INTO ledger VALUES (?)", [line])
+
+    def lines(self) -> list[str]:
+        return [line for [line] in self.database.execute("SELECT line FROM ledger")]
+
+    def __getstate__(self) -> object:
+        return vars(self) | {"database": self.lines()}
+
+
+class TestOutside:
+    @pytest.mark.parametrize("kind", ["Connection", "TextIOWrapper", "Path", "str", "SimpleQueue", "part"])
+    def test_what_hides_its_changes_is_rejected_unless_no_task_is_killed(self, kind: str, tmp_path: Path) -> None:
+        with closing(sqlite3.connect(":memory:")) as database, (path := tmp_path / "ledger").open("w") as file:
+            things = {"Connection": database, "TextIOWrapper": file, "Path": path, "str": str(path)}
+            thing = (things | {"SimpleQueue": queue.SimpleQueue(), "part": SimpleNamespace(files=[file])})[kind]
+            with pytest.raises(ConfigError, match=rf"holds a \S*{kind.replace('part', 'Wrapper')}, .*__getstate__"):
+                look_at(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: order({})))))
+            if kind == "Connection":
+                look_at(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: (ray.put(1), order({}))))))
+
+    def test_the_advice_finds_the_bug_and_locks_do_no_harm(self) -> None:
+        def pay(ledger: Ledger) -> None:
+            kv.connect(timeout_s=None).get("began")
+            if "receipt" not in ledger.lines():
+                ledger.add("payment")
+                time.sleep(0)
+                ledger.add("receipt")
+
+        def scenario(sim: Sim) -> None:
+            with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+                sim.gather(sim.task(pay, ledger := sim.outside(Ledger(database))))
+                assert ledger.lines().count("payment") == 1, "paid twice"
+
+        with pytest.raises(Counterexample, match="paid twice"):
+            explore(scenario, members=1, runs=6)
