@@ -12,8 +12,10 @@ from raft_actors.analysis.frames import join_frames
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import explain, has_parts
 from raft_actors.analysis.stats.summary import phases
+from raft_actors.common.checks import checked
 
 
+@checked()
 def concat(runs: Mapping[Any, Run], frame: str = "ops", *, names: Sequence[str] = ()) -> pd.DataFrame:
     """Concatenates one frame of several runs, and adds a column `run` with each run's name.
 

@@ -50,6 +50,7 @@ READ_BYTES: Final = 2**18
 """A buffer that holds a whole line of a thousand rows."""
 
 
+@checked()
 def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     """Loads a recorded run. An incomplete line, as a crash leaves it, is skipped and counted in the run's `meta`.
 
@@ -129,6 +130,7 @@ def _outdated_calls(calls: pd.DataFrame) -> pd.Series[bool]:
     return (calls["outcome"] == "unfinished") & calls.duplicated(["process", "number"], keep=False)
 
 
+@checked()
 def close_run(path: str | Path) -> bool:
     """Converts the JSON lines of a closed run to parquet. May be called again.
 

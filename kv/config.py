@@ -16,7 +16,7 @@ from raft_actors._version import __version__
 from raft_actors.application import settings as application_settings
 from raft_actors.application.settings import ApplicationSettings, SessionLimits
 from raft_actors.client.limits import BATCH_FRAMING_BYTES, require_capacity_for_batches
-from raft_actors.common.checks import checked
+from raft_actors.common.checks import checked, typed
 from raft_actors.config import MIB, RECORD_BYTES_MAX, RaftConfig, check_record_bytes_max, require_positive
 from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv.errors import (
@@ -258,6 +258,7 @@ def check_machine_version(version: int, created_by: object = None) -> None:
 # -- what a store is started with -------------------------------------------------------------------------------------
 
 
+@typed
 @checked()
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:

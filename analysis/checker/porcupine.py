@@ -44,10 +44,12 @@ from raft_actors.analysis.checker.history import (
     lanes,
     occupied_until,
 )
+from raft_actors.common.checks import checked
 from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.fingerprints import DIGITS, Fingerprint, ValueHash
 
 
+@checked()
 def write_porcupine(calls: Iterable[Call], file: IO[str]) -> int:
     """Writes a history for the Porcupine checker, sorted by invocation.
 

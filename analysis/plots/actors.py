@@ -27,6 +27,7 @@ from raft_actors.analysis.plots.time_axis import end_ns
 from raft_actors.analysis.run import Run, processes_of
 from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, by_collection, call_times
 from raft_actors.analysis.wording import PHASE_NAMES, actor_name, counted, main_phase, number
+from raft_actors.common.checks import checked
 
 PHASE_COLOURS: Final = dict(zip(PHASE_NAMES, ("#B0B0B0", "#0072B2", "#E69F00", "#009E73"), strict=True))
 LOADING: Final[dict[str, Any]] = {"facecolor": "#E69F00"}
@@ -71,6 +72,7 @@ def plot_calls(run: Run) -> Axes:
     return over_time(axes, run, title, leaders=False, named=entries)
 
 
+@checked()
 def plot_call_times(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots the mean call of the slowest methods of durable actors: waiting, running, pickling and committing.
 
@@ -99,6 +101,7 @@ def plot_call_times(run: Run, *, ax: Axes | None = None) -> Axes:
     return axes
 
 
+@checked()
 def plot_attribute_writes(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots the bytes written, for the attributes of durable actors that wrote the most.
 
@@ -121,6 +124,7 @@ def plot_attribute_writes(run: Run, *, ax: Axes | None = None) -> Axes:
     return axes
 
 
+@checked()
 def plot_actor_crashes(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots a lane for each durable actor, with its loads, its calls, and the gap after each crash.
 

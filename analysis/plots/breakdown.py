@@ -17,6 +17,7 @@ from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import BANDS, breakdown, columns_in, largest_parts
 from raft_actors.analysis.wording import duration, kinds_of
+from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
 COLOURS: Final = {
@@ -49,6 +50,7 @@ LINE_CHARACTERS: Final = 150
 NAME_CHARACTERS: Final = 28
 
 
+@checked()
 def plot_breakdown(
     run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, frame: str = "ops", ax: Axes | None = None
 ) -> Axes:

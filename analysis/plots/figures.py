@@ -269,6 +269,7 @@ def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
     return rates.where(has_begun & has_more)
 
 
+@checked()
 def plot_latency(run: Run, *, frame: str = "ops", ax: Axes | None = None) -> Axes:
     """Plots the latency of each operation against the time of its invocation.
 
@@ -358,6 +359,7 @@ def _failed_note(ops: pd.DataFrame) -> str:
     return f" ({percent(has_failed.mean())} failed)" if has_failed.any() else ""
 
 
+@checked()
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots a lane for each member, showing its role, the terms in which it led, and when it was down or paused.
 
@@ -421,6 +423,7 @@ def _draw_snapshots(axes: Axes, run: Run, stored: pd.DataFrame, y: float) -> Non
                     break
 
 
+@checked()
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
     """Plots by how many committed entries each member lagged. A member has no line while it is down or paused.
 
@@ -440,6 +443,7 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
     return over_time(axes, run, "How far members were behind", named=named)
 
 
+@checked()
 def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = None) -> Axes:
     """Plots a column of `run.samples`, with a line for each member.
 
@@ -498,6 +502,7 @@ def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> l
 # -- over all of it ----------------------------------------------------------------------------------------------------
 
 
+@checked()
 def plot_tail(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Axes | None = None) -> Axes:
     """Plots, for each latency, the fraction of operations that took longer, on log-log axes.
 
@@ -518,6 +523,7 @@ def plot_tail(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Ax
     return _tail(axes, ops, by, _op_styles(ops) if by == ["op"] else {})
 
 
+@checked()
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
     """Like `plot_tail`, for several runs by name: a line for each, of all their measured operations.
 

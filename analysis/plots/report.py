@@ -73,6 +73,7 @@ from raft_actors.analysis.wording import (
     number,
     percent,
 )
+from raft_actors.common.checks import checked
 from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.schema import ACTIVATION, COMMAND, SETUP_CLIENT
 
@@ -143,6 +144,7 @@ TONES: Final[dict[str, Literal["good", "bad", "open"]]] = {
 """The tone of each verdict of `compare`, except "no change"."""
 
 
+@checked()
 @without_pyplot()
 def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     """Writes a run's report as one HTML page.
@@ -374,6 +376,7 @@ def _from_invocation(ops: pd.DataFrame) -> pd.DataFrame:
     return ops.assign(latency_ms=ops["latency_ms"] - (ops["t_invoke"] - ops["t_intended"]).astype("float64") / 1e6)
 
 
+@checked()
 @without_pyplot()
 def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     """Writes an HTML page that shows both runs, and says whether `other` was faster than `one`.

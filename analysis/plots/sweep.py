@@ -38,6 +38,7 @@ from raft_actors.analysis.stats.faults import (
 from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.summary import QUANTILES, summary
 from raft_actors.analysis.wording import bound_columns, counted, kinds_of, number, percent
+from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
 
 DRAWN: Final = ("p50_ms", "p90_ms", "p99_ms")
@@ -65,6 +66,7 @@ FAILURES_HEIGHT: Final = 0.2
 """The height of the panel of failures, as a fraction of the height of the panel of latencies."""
 
 
+@checked()
 def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axes | None = None) -> Axes:
     """Plots p50, p90 and p99 of the latency, and the share of failures, against a parameter of the faults or steps.
 

@@ -31,6 +31,7 @@ from raft_actors.analysis.checker.explain import NAME_SHOWN, answered, asked, la
 from raft_actors.analysis.checker.history import Call, Op, lanes, occupied_until
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.wording import simulated
+from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.files import replacing
 
@@ -205,6 +206,7 @@ def timeline(calls: Sequence[Call], *, title: str = "", calls_max: int = 30, is_
     return figure
 
 
+@checked()
 def save_timeline(verdict: Verdict | OrderVerdict, path: str | Path) -> None:
     """Draws a timeline of the calls of a history that is not linearizable, and saves it as an image.
 

@@ -11,6 +11,7 @@ import pandas as pd
 from raft_actors.analysis.arguments import columns_of, frame_of, require_run
 from raft_actors.analysis.frames import typed_table
 from raft_actors.analysis.run import Run, cached, processes_of
+from raft_actors.common.checks import checked
 from raft_actors.recording.schema import CALL_PHASES, HOST_START, HOST_STOP
 
 RESULTS: Final = "(results)"
@@ -30,6 +31,7 @@ _CRASH_TYPES: Final = {
 }
 
 
+@checked()
 @cached
 def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "class_name", "method")) -> pd.DataFrame:
     """Says where the time of durable actors' calls went, with the slowest group first.

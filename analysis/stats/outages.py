@@ -73,6 +73,7 @@ HANDED_OVER: Final = "its leader hands over"
 OPS_COLUMNS: Final = ("op", "status", "t_invoke", "t_return", "latency_ms", "term", "consistency")
 
 
+@checked()
 @cached
 def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataFrame:
     """Returns how long the store was unavailable during each fault: one row per fault, in order.

@@ -31,6 +31,7 @@ from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.spans import SPAN_CAUSES, column_of, divide_spans
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.wording import counted, duration
+from raft_actors.common.checks import checked
 from raft_actors.errors import RunError, WrongArgumentType
 from raft_actors.recording.schema import DURABLE_KEYS, PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
 
@@ -83,6 +84,7 @@ _REPLICATION: Final = ["delayed appends", "member network", "disk"]
 _POSITIONS: Final = {cause: position for position, cause in enumerate(CAUSES)}
 
 
+@checked()
 @cached
 def explain(run: Run | pd.DataFrame, frame: str = "ops") -> pd.DataFrame:
     """Returns each operation's or span's latency in parts that add up, and its cause.

@@ -106,6 +106,7 @@ def _run_column(frame: pd.DataFrame) -> list[str]:
     return ["run"] if "run" in frame else []
 
 
+@checked()
 def rpc_latency(rpcs: Run | pd.DataFrame, by: str | Sequence[str] = ("method", "src", "dst")) -> pd.DataFrame:
     """Returns the number, outcomes and latency of the RPCs: one row for each value of the columns `by`.
 

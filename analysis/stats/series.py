@@ -146,6 +146,7 @@ def _window_of(edges: Any, ended: Any) -> Any:
     return np.searchsorted(edges[1:], ended, side="left")
 
 
+@checked()
 def ecdf(ops: Run | pd.DataFrame, by: str | Sequence[str] = "op") -> pd.DataFrame:
     """Returns the cumulative distribution of the latency: a row for each answered operation.
 

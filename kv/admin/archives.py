@@ -114,6 +114,7 @@ class ArchiveReport:
         return not self.flaws
 
 
+@checked()
 def inspect_archive(
     name: str, storage_path: str | os.PathLike[str], *, storage_options: Mapping[str, str] | None = None
 ) -> ArchiveReport:

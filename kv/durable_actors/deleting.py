@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raft_actors.common.checks import checked
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key
 from raft_actors.kv.durable_actors.admin.removal import delete_actor_state
@@ -9,6 +10,7 @@ from raft_actors.kv.durable_actors.entities.caller.handles import delete_entity
 from raft_actors.kv.durable_actors.layout import ENTITIES
 
 
+@checked()
 def delete_durable(store: Client, key: str) -> bool:
     """Deletes an actor's attributes, its stored call results and its timers. All readers see the deletion at once.
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.sender import GroupClient
-from raft_actors.common.checks import checked
+from raft_actors.common.checks import checked, typed
 from raft_actors.common.clock import monotonic_ms
 from raft_actors.common.process import repeating
 from raft_actors.core.entries import Command
@@ -29,6 +29,7 @@ EXPIRE_S: Final = 0.25
 """
 
 
+@typed
 @checked()
 @contextlib.contextmanager
 def memory_store(

@@ -11,6 +11,7 @@ from typing import Any
 import ray
 
 from raft_actors.client.discovery import group_options
+from raft_actors.common.checks import typed
 from raft_actors.errors import ConfigError, RaftActorsError, UnknownStore
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -20,6 +21,7 @@ from raft_actors.kv.lifecycle import shutdown, start
 from raft_actors.network.local_ray import local_ray
 
 
+@typed
 @contextlib.contextmanager
 def ray_store(name: str = "default", *, config: Config | None = None, **options: Any) -> Iterator[Client]:
     """Provides an empty store on Ray, and removes it with its data afterwards: `with ray_store("jobs") as store:`.

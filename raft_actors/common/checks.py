@@ -16,6 +16,9 @@ It finds the check of each parameter in the signature:
 The parameter's default always passes, and so do None and literals if the annotation has them. The function receives
 Python's own values: True for 1 or `numpy.True_`, and a float for a `numpy.float32`.
 
+Any other argument must match its annotation (`_matches`). Most calls check theirs with advice of their own, so
+`checked` compares them only once the call has failed. `typed` does so first, where a wrong one might go unnoticed.
+
 tests/repository/test_arguments.py gives wrong arguments to every public signature.
 """
 
@@ -27,11 +30,26 @@ import inspect
 import math
 import os
 import re
-from collections.abc import Callable, Iterable
+from annotationlib import Format, ForwardRef
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import StrEnum
+from numbers import Integral
 from types import NoneType
-from typing import Any, Final, TypeAlias, cast, get_origin
+from typing import (
+    Any,
+    Final,
+    Literal,
+    TypeAlias,
+    Union,
+    Unpack,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_protocol,
+)
 
-from raft_actors.errors import ConfigError, RaftActorsError
+from raft_actors.errors import ConfigError, RaftActorsError, WrongArgumentType
 
 Check: TypeAlias = Callable[[str, Any], Any]
 """Receives a parameter's name and its argument. Returns the value to use, or raises a `ValueError` that names it."""
@@ -46,6 +64,9 @@ _PLAIN: Final[dict[str, Callable[[Any], Any]]] = {
     "bytes_": bytes,
 }
 """Maps the name of a NumPy class to the function that converts its scalars to equal plain values."""
+_ARGUMENT_ERRORS: Final = (TypeError, ValueError, AttributeError, LookupError)
+_ALSO_ACCEPTED: Final[dict[Any, Any]] = {int: Integral, str: str | os.PathLike, float: object, bool: object}
+"""What passes for these classes. Numbers and flags have checks of their own."""
 _SCHEME: Final = re.compile(r"(s3|gs|az):|[a-z][a-z0-9+.-]*:/", re.IGNORECASE)
 """Also matches a URI that has lost a slash, as in a `pathlib.Path`. Taken for a file's name, it would be repeated."""
 
@@ -154,12 +175,20 @@ def checked[F: Callable[..., Any]](**checks: Check) -> Callable[[F], F]:
 
         def call(*args: Any, **options: Any) -> Any:
             __tracebackhide__ = True  # pytest then shows the user's line
-            args = apply(args, options)
-            return function(*args, **options)
+            try:
+                args = apply(args, options)
+                return function(*args, **options)
+            except _ARGUMENT_ERRORS as error:
+                _name_wrong_type(error, function, args, options)
+                raise
 
         async def call_async(*args: Any, **options: Any) -> Any:
-            args = apply(args, options)
-            return await function(*args, **options)
+            try:
+                args = apply(args, options)
+                return await function(*args, **options)
+            except _ARGUMENT_ERRORS as error:
+                _name_wrong_type(error, function, args, options)
+                raise
 
         return functools.wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
 
@@ -234,3 +263,78 @@ def _alternatives(annotation: str) -> tuple[tuple[str, ...], tuple[object, ...]]
             return (), tuple(each.value for each in ast.walk(values) if isinstance(each, ast.Constant))
         case _:
             return (annotation.partition("[")[0],), ()
+
+
+# -- the types of the other arguments ---------------------------------------------------------------------------------
+
+
+def typed[T](target: T) -> T:
+    """Lets a function, or a class's constructor and public methods, raise `WrongArgumentType` at once."""
+    if isinstance(target, type):
+        for name, method in vars(target).items():
+            if inspect.isfunction(method) and (name == "__init__" or not name.startswith("_")):
+                setattr(target, name, typed(method))
+        return target
+
+    def call(*args: Any, **options: Any) -> Any:
+        for _, message in _wrong_types(function, args, options):
+            raise WrongArgumentType(message)
+        return function(*args, **options)
+
+    return cast("T", functools.wraps(function := cast("Any", target))(call))
+
+
+def _name_wrong_type(error: Exception, function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:
+    """Replaces an error of Python or of a library if an argument has the wrong type. Ours only gets its name."""
+    for name, message in _wrong_types(function, args, options):
+        if not isinstance(error, RaftActorsError):
+            raise WrongArgumentType(f"{message} ({error})") from error
+        if name not in str(error):
+            error.add_note(message)
+
+
+def _wrong_types(function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yields the name and the message for each argument that does not match its annotation."""
+    signature, hints = _signature_and_hints(function)
+    try:
+        arguments = signature.bind(*args, **options).arguments
+    except TypeError:  # Python's own error says what is missing
+        return
+    for name, value in arguments.items():
+        parameter, hint = signature.parameters[name], hints.get(name, Any)
+        given = [(name, each, hint) for each in (value if parameter.kind is parameter.VAR_POSITIONAL else [value])]
+        if parameter.kind is parameter.VAR_KEYWORD:
+            fields = get_type_hints(*get_args(hint)) if get_origin(hint) is Unpack else {}
+            given = [(key, each, fields.get(key, Any)) for key, each in value.items()]
+        for key, each, expected in given:
+            if each is not parameter.default and not _matches(each, expected):
+                text = re.sub(r"(\w+\.)+|ForwardRef\('(.*?)'.*?\)", r"\2", inspect.formatannotation(expected))
+                yield key, rejection(key, each, f"of the type {text}")
+
+
+@functools.cache
+def _signature_and_hints(function: Any) -> tuple[inspect.Signature, dict[str, Any]]:
+    """A class that only a type checker imports stays a `ForwardRef`."""
+    scope, texts = inspect.unwrap(function).__globals__, function.__annotations__.items()
+    hints = {name: ForwardRef(str(text)).evaluate(globals=scope, format=Format.FORWARDREF) for name, text in texts}
+    return inspect.signature(function), hints
+
+
+def _matches(value: Any, hint: Any) -> bool:
+    """Any iterable but a string passes for a sequence. A hint that is no plain class or union accepts everything."""
+    hint = getattr(hint, "__value__", getattr(hint, "__supertype__", hint))  # an alias, or a `NewType`
+    kind, parts = get_origin(hint) or hint, get_args(hint)
+    if isinstance(hint, ForwardRef):
+        names = {"None" if value is None else "", *(each.__name__ for each in type(value).__mro__)}
+        return any(word in names or len(word) == 1 for word in re.findall(r"\w+", hint.__forward_arg__))  # as in T
+    if kind is Union:
+        return any(_matches(value, part) for part in parts)
+    if kind is Literal:
+        return isinstance(value, type(parts[0]))
+    if not isinstance(kind, type) or kind.__module__ == "typing" or is_protocol(kind):
+        return True
+    if parts and issubclass(kind, Iterable) and not issubclass(kind, Mapping):
+        is_iterable = isinstance(value, Iterable) and not isinstance(value, str)
+        items = value if isinstance(value, list | tuple | set) and kind is not tuple else ()
+        return is_iterable and all(_matches(item, parts[0]) for item in items)
+    return isinstance(value, str if issubclass(kind, StrEnum) else _ALSO_ACCEPTED.get(kind, kind))

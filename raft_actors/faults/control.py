@@ -26,7 +26,7 @@ from raft_actors.cluster.members.actors import packed
 from raft_actors.cluster.nodes import pin_here, state_of, supply_nodes
 from raft_actors.cluster.shipping.job_environment import environment_advice
 from raft_actors.cluster.shipping.packages import with_packages
-from raft_actors.common.checks import DURATION, MILLISECONDS, TIME_LIMIT, checked
+from raft_actors.common.checks import DURATION, MILLISECONDS, TIME_LIMIT, checked, typed
 from raft_actors.common.clock import REAL, ClientRuntime, TimeLimit
 from raft_actors.common.closing import Closing
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
@@ -87,6 +87,7 @@ class ActorLink:
             ) from failure
 
 
+@typed
 class Faults(RuleBuilder[str | None], Closing):
     """A handle to a store's fault injector. A rule change returns once all responsive processes have applied it.
 

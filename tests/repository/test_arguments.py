@@ -12,11 +12,13 @@ import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from inspect import Parameter
-from typing import NamedTuple, NoReturn, get_origin
+from typing import Any, NamedTuple, NoReturn, get_origin
 
 import click
+import pytest
 
 from raft_actors.analysis.__main__ import main as raft_analysis
+from raft_actors.common import checks
 from raft_actors.kv import calls
 from raft_actors.kv.cli.main import cli as raft_kv
 from tests.support.public_calls import PublicCall, public_calls
@@ -60,6 +62,11 @@ NUMBER = Kind(
 
 CHECKED_IN_THE_CALL = {"kv.enqueue:delay_s", "kv.send:delay_s"}
 """The error must undo the durable call (tests/unit/kv/durable_actors/test_state.py, "bad delay")."""
+
+CHECK_THEIR_OWN_TYPES = re.compile(
+    r"analysis\.(actor_crashes|attribute_writes|batch_sizes|overview|replication_lag|resources|run_calls)"  # only a run
+    r"|kv\.(enqueue|register_types|testing\.crash)"
+)
 
 ALSO_VALID = {
     "analysis.plot_messages:start_s": (-2,),
@@ -141,7 +148,9 @@ def parameters_to_check() -> Iterator[tuple[PublicCall, str, Kind]]:
                     yield call, parameter.name, kind
 
 
-def test_every_public_call_rejects_a_wrong_argument_before_anything_happens() -> None:
+def test_every_public_call_rejects_a_wrong_argument_before_anything_happens(monkeypatch: pytest.MonkeyPatch) -> None:
+    matches = checks._matches
+    monkeypatch.setattr(checks, "_matches", lambda value, hint: isinstance(value, Untouchable) or matches(value, hint))
     parameters, problems = list(parameters_to_check()), []
     assert len(parameters) > 400
     for call, name, kind in parameters:
@@ -154,6 +163,23 @@ def test_every_public_call_rejects_a_wrong_argument_before_anything_happens() ->
     assert not problems, (
         "\n".join(problems) + "\n`checked` is in raft_actors/common/checks.py. It goes above `@dataclass` and "
         "`@contextmanager`, and below `@blocking`. If users never call it, add it to NOT_CALLED_BY_USERS instead."
+    )
+
+
+def test_every_public_function_names_an_argument_of_the_wrong_type() -> None:
+    """What the wrappers then do is tested in tests/unit/common/test_argument_types.py."""
+    problems = []
+    for call in public_calls():
+        _, hints = checks._signature_and_hints(getattr(call.function, "__func__", call.function))
+        can_be_wrong = any(not checks._matches(Untouchable(), hint) for name, hint in hints.items() if name != "return")
+        if call.owner is None and can_be_wrong and not is_wrapped(call.function):
+            problems += [] if CHECK_THEIR_OWN_TYPES.fullmatch(call.name) else [call.name]
+    assert not problems, f"decorate these with `@checked()`: {problems}"
+
+
+def is_wrapped(function: Any) -> bool:
+    return function is not None and (
+        function.__code__.co_filename == checks.__file__ or is_wrapped(getattr(function, "__wrapped__", None))
     )
 
 

@@ -30,6 +30,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound, OperationError
 from raft_actors.kv import MISSING, Client
 from raft_actors.kv.durable_actors.admin.inspection import checked_key, is_collection, read_state
@@ -70,6 +71,7 @@ _FINAL_REJECTIONS: Final = (StoreFull, NotFound, DurableActorError, SizeLimitExc
 not fit into one commit."""
 
 
+@checked()
 def copy_durable(store: Client, source: str, target: str, *, from_store: Client | None = None) -> None:
     """Copies a durable actor's saved state, with its remembered calls, to another key or from another store.
 

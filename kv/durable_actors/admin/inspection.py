@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Any
 
+from raft_actors.common.checks import checked
 from raft_actors.errors import NotFound
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
@@ -30,6 +31,7 @@ from raft_actors.kv.errors import InvalidArgument
 from raft_actors.network.names import shell_command
 
 
+@checked()
 def read_durable(store: Client, key: str) -> dict[str, Any]:
     """Returns an actor's saved attributes by name, as of its last commit.
 

@@ -26,6 +26,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from raft_actors.common.checks import checked
 from raft_actors.common.clock import TimeLimit
 from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
 from raft_actors.kv import USE_DEFAULT, Client
@@ -148,6 +149,7 @@ class ListedCollection(NamedTuple):
         return sum(host.failing for host in self.hosts)
 
 
+@checked()
 def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
     """Lists the durable actors that have a state in the store, running or not, sorted by key.
 

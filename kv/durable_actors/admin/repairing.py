@@ -139,6 +139,7 @@ def _scan(
         yield _Row(message, _Rank(not message.is_failed, time_ms, found.version))
 
 
+@checked()
 def repeat_message(store: Client, target: str, message_id: str) -> None:
     """Lets a failed message run once more, or ends the pause of a waiting message whose method has raised.
 
@@ -177,6 +178,7 @@ def repeat_message(store: Client, target: str, message_id: str) -> None:
     _change(store, target, message_id, changes)
 
 
+@checked()
 def remove_message(store: Client, target: str, message_id: str) -> DurableMessage:
     """Removes a waiting message, or one of the equal failed messages, and returns it with its arguments.
 

@@ -32,7 +32,7 @@ from raft_actors.cluster.deadline import Deadline, total_limit_s
 from raft_actors.cluster.members.actors import members_with_actors
 from raft_actors.cluster.members.placement import names
 from raft_actors.cluster.nodes import live_nodes, survey_from_job
-from raft_actors.common.checks import TIME_LIMIT, checked
+from raft_actors.common.checks import TIME_LIMIT, checked, typed
 from raft_actors.config import MEMBERS_MAX
 from raft_actors.core.configuration import majority
 from raft_actors.core.effects import TransferEnd, TransferEnded
@@ -87,6 +87,7 @@ def _within_timeout[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     return checked(timeout_s=TIME_LIMIT)(bounded)
 
 
+@typed
 class Members:
     """Lists and changes the members of one store.
 

@@ -250,6 +250,7 @@ class RuleBuilder[Added]:
         """
         return self.add("duplicate", Duplicate(part=part, probability=probability, late_ms=late_ms, **where))
 
+    @checked()
     def network(
         self, name: str, *, round_trip_ms: RoundTripsMs | None = None, links: Iterable[Sequence[Node]] | None = None
     ) -> Added:
@@ -380,6 +381,7 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
 
     # -- rules in and out ---------------------------------------------------------------------------------------------
 
+    @checked()
     def add(self, word: str, *rules: Rule) -> tuple[Rule, ...]:
         """Adds rules as `RuleBuilder.add` describes, and returns them.
 
@@ -410,6 +412,7 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
         """
         self.set_rules(rule for rule in self.rules if rule not in rules)
 
+    @checked()
     def set_rules(self, rules: Iterable[Rule]) -> None:
         """Replaces all rules with these, given oldest first.
 

@@ -403,6 +403,8 @@ def check_rule(rule: Rule) -> None:
     """Raises `ValueError` if the rule has an invalid node, range or probability."""
     for node in nodes_of(rule):
         check_node(node)
+    if not isinstance(rule.method, str | None):
+        raise ValueError("a rule's method must be a name, such as 'submit'")
     if isinstance(rule, Partition) and sum(map(len, rule.sides)) != len(set().union(*rule.sides)):
         raise ValueError(
             f"in the partition {rule.sides}, a node is on two sides, or twice on one: list each node at most once; "
