@@ -110,8 +110,8 @@ def any_exist() -> bool:
 
 
 def of_call(calls: Any, fence: Fence) -> list[LockScope]:
-    """Returns the locks under which the calling code makes a call with this `fence=`. One may be listed twice."""
-    store_key, found = calls.store_key, list[LockScope]()
+    """Returns the locks under which the calling code makes a call with this `fence=`."""
+    store_key, found = calls.store_key, dict[LockScope, None]()
     in_context = [*_BLOCKS.get(), *_acquired()] if fence is USE_DEFAULT and _ACQUIRED.get() else _BLOCKS.get()
     for scopes in (in_context, _IN_GENERATORS.running()) if _IN_GENERATORS else (in_context,):
         own = [
@@ -120,8 +120,8 @@ def of_call(calls: Any, fence: Fence) -> list[LockScope]:
             if (scope.lock[0] == store_key if scope.is_block else scope.calls is calls and fence is USE_DEFAULT)
             and scope.applies
         ]
-        found += own if len(own) < 2 else _without_superseded(own)
-    return found
+        found |= dict.fromkeys(own if len(own) < 2 else _without_superseded(own))
+    return [*found]
 
 
 def _without_superseded(scopes: list[LockScope]) -> Iterable[LockScope]:
