@@ -18,7 +18,7 @@ import logging
 from collections.abc import Iterable
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.common.generators import ByGenerator, is_stream, running_generators
@@ -63,7 +63,7 @@ class LockScope(LeaseToken):
         """Ends the fence in every context."""
         self._is_void = True
         self.leave_generators()
-        if (newest := _ACQUIRED.get()) is not None and newest.scope is self:
+        if (newest := _ACQUIRED.get()) is not None and newest.scope() is self:
             _ACQUIRED.set(newest.older)
 
     def _require_alive(self) -> None:
@@ -91,7 +91,8 @@ class LockScope(LeaseToken):
 class _Link(NamedTuple):
     """The scopes of `acquire` form a linked list, so that a task collects any number of permits in linear time."""
 
-    scope: LockScope
+    scope: ref[LockScope]
+    """Weak, or a forgotten permit would keep its client alive. That client keeps the scope until the release."""
     older: _Link | None
     spare: int
     """How many links may be added before the released ones are removed."""
@@ -136,7 +137,7 @@ def open_acquired(held: Any) -> LockScope:
         _relink(_acquired())
         older = _ACQUIRED.get()
     scope = LockScope(held, is_block=False)
-    _ACQUIRED.set(_Link(scope, older, 0 if older is None else older.spare - 1))
+    _ACQUIRED.set(_Link(ref(scope), older, 0 if older is None else older.spare - 1))
     return scope
 
 
@@ -144,9 +145,9 @@ def _acquired() -> list[LockScope]:
     """Returns this context's scopes of `acquire`, newest first, and forgets those that were released."""
     scopes, link = [], _ACQUIRED.get()
     while link is not None:
-        scopes.append(link.scope)
+        scopes.append(link.scope())
         link = link.older
-    if len(live := [scope for scope in scopes if scope.applies]) < len(scopes):
+    if len(live := [scope for scope in scopes if scope is not None and scope.applies]) < len(scopes):
         _relink(live)
     return live
 
@@ -154,7 +155,7 @@ def _acquired() -> list[LockScope]:
 def _relink(scopes: list[LockScope]) -> None:
     link = None
     for count, scope in enumerate(reversed(scopes), 1):
-        link = _Link(scope, link, count)
+        link = _Link(ref(scope), link, count)
     _ACQUIRED.set(link)
 
 

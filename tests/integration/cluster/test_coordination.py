@@ -186,6 +186,7 @@ class TestHolderFailures:
             assert store.get("stalled/alive", timeout_s=SLOW_S) == 1
             assert ray.get(holder.has_all.remote(), timeout=SLOW_S)
             assert ray.get(holder.write.remote("stalled/result"), timeout=SLOW_S) == ""
+        doubting.release()
         ray.kill(holder)
 
 

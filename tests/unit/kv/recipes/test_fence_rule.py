@@ -370,6 +370,15 @@ class TestALostAcquire:
             with pytest.raises(kv.LeaseEnded):
                 stale.run(store.put, "k", "stale")
 
+    def test_keeps_rejecting_although_its_permit_was_dropped(self, store: kv.Client) -> None:
+        with kv.connect() as client:
+            revoke(store, held := client.lock("x").acquire())
+            held._held.mark_ended()  # as a renewal would
+            del held
+            gc.collect()
+            with pytest.raises(kv.LeaseEnded):
+                client.put("k", 1)
+
     def test_in_a_generator_ends_with_its_client(self, store: kv.Client) -> None:
         with kv.connect() as client:
             assert list(client.lock(name).acquire() for name in "x")  # noqa: C400 - the generator is the point
