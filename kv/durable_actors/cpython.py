@@ -181,6 +181,24 @@ def may_suspend(function: Any) -> bool:
     return _yields(function) or not _AWAIT_YIELDS
 
 
+def variables_by_attribute(init: Any, parameters: list[str]) -> dict[str, set[str]]:
+    """Returns the variables that each `self.name = ...` reads. Returns {} if any argument could reach any attribute:
+    `init` does something else with `self`, assigns an attribute twice, or assigns a parameter."""
+    found: dict[str, set[str]] = {}
+    reads: list[tuple[str, int]] = []
+    for each in dis.get_instructions(init):
+        line = each.line_number or 0
+        if each.opname == "STORE_ATTR" and each.argval not in found and reads and reads[-1][0] == parameters[0]:
+            reads.pop()
+            found[each.argval] = {name for name, read_at in reads if read_at >= line}
+        elif "FAST" in each.opname or "DEREF" in each.opname:
+            names = each.argval if type(each.argval) is tuple else [each.argval]
+            if "STORE" in each.opname and names[0] in parameters:
+                return {}
+            reads += [(name, line) for name in names]
+    return {} if parameters[0] in dict(reads) else found
+
+
 def uses_name(function: Any, name: str) -> bool:
     """Whether the function's own code reads a global variable or an attribute of this name."""
     return name in getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())

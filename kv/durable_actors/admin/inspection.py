@@ -6,7 +6,7 @@ A state's attributes are stored under a key prefix, which is called a subtree. T
 prefix. A read fetches all keys of the prefix as they were at one moment, and starts over if the manifest has changed
 meanwhile.
 
-The stored bytes are then unpickled by the code with which an actor loads its state (`_load`). Other administrative
+The stored bytes are then unpickled by the code with which an actor loads its state. Other administrative
 calls share these steps, and the two checks of a key at the end of the file.
 """
 
@@ -60,7 +60,7 @@ def plain_attributes(
 ) -> dict[str, Any]:
     """Decodes the stored keys, by path, to what `read_durable` returns. `names`: returns only these attributes."""
     # An entity may store several values in one compressed key, a *bundle*.
-    loaded, tracker = _load(store, manifest, open_bundles(stored), allow_pickle)
+    loaded, tracker = load_attributes(store, manifest, open_bundles(stored), allow_pickle)
     attributes = {name: value for name, value in loaded.items() if names is None or name in names}
     # Replace each `Table` and `List` by its plain contents. The tracker knows only tables, so `inner_table` returns the
     # table in which a `List` keeps its items, and any other value as it is.
@@ -77,11 +77,11 @@ def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, 
     bytes, for the command line."""
     manifest, stored, _ = read_state(store, key)
     stored = open_bundles(stored)
-    values, tracker = _load(store, manifest, stored, allows_pickle(store))
+    values, tracker = load_attributes(store, manifest, stored, allows_pickle(store))
     return values, tracker.bytes_by_attribute(stored)
 
 
-def _load(
+def load_attributes(
     store: Client, manifest: ActorManifest, stored: dict[str, Any], allow_pickle: bool
 ) -> tuple[dict[str, Any], ChangeTracker]:
     """Returns the attributes, with an `Encoded` for each that cannot be unpickled here. Also returns the

@@ -55,12 +55,12 @@ from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.changes.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects import discarding, resources
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import PrimitiveReducer, is_held
-from raft_actors.kv.durable_actors.state.warnings.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.warnings.id_keys import IdKeyCheck
 from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.durable_actors.store_handles import OwnStore
@@ -94,7 +94,7 @@ class LiveObject:
     committer: Committer
     _tracker: ChangeTracker
     _class_containers: ClassContainers
-    """Warns if a method changes a container of the class, such as `items = []`, which is not saved."""
+    """Notices if a method changes a container of the class, such as `items = []`, which is not saved."""
 
     def __init__(
         self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
@@ -198,7 +198,9 @@ class LiveObject:
         self._tracker = tracker
         self.committer = committer
         self._deferred_changes = deferred
-        self._class_containers = ClassContainers(type(self.actor))
+        self._class_containers = ClassContainers(
+            type(self.actor), self._settings.transient, is_entity=self.has_neighbours
+        )
         self.unsent = StateCheckpoint()
         self._author = None
         self.constructor.close()
@@ -288,6 +290,8 @@ class LiveObject:
             if self._author is not None or self._unscheduled:
                 self.find_changes(call)
             self._author = self._last_call = call
+            if not self.constructor.is_open:
+                self._class_containers.accept()
         if call.is_background:
             self._schedule_autosave()
 
@@ -337,6 +341,7 @@ class LiveObject:
             return self.try_find_changes()
         except Exception as failure:  # `__getstate__` may raise anything
             StateCheckpoint(authors=self._authors(), call=waiting).blame(failure)
+            self._class_containers.undo()
             self.committer.close(failure)
             return False
 
@@ -359,11 +364,12 @@ class LiveObject:
                 self._unscheduled.add(self.scheduler.background)
                 self._schedule_autosave()
         try:
+            if authors:
+                self._class_containers.check(self.actor)
             changes = self.run_dirty_check(self._tracker, authors)
         except BaseException:
             self._unscheduled |= unscheduled_so_far  # their changes are still to be found
             raise
-        self._class_containers.warn_of_changes()
         # A permit that one call has acquired and another has released leaves the same bytes, and is a change of both.
         while self._primitives.discharged:
             for author in authors | {self._primitives.discharged.pop()}:

@@ -49,12 +49,14 @@ from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start.dependencies import Dependencies
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
+from raft_actors.kv.durable_actors.start.own_state import InitArguments
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects.missing_classes import readable_attributes
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.trials import is_due_to_placeholder
 from raft_actors.kv.durable_actors.store import (
+    attributes_of,
     connecting_in,
     recorder_of,
     scope_of,
@@ -132,6 +134,8 @@ class ObjectBuilder:
         """Whether a build of this instance has read the state, or has begun to take the head (`_load`)."""
         self._has_started_once = False
         """Whether a build of this instance has completed step 5."""
+        self._arguments: InitArguments | None = None
+        """Only for an object whose key is its class's name, because it is no Ray actor and has no `key=`."""
         self.is_closed = False
         register_types(*settings.types)
 
@@ -192,6 +196,11 @@ class ObjectBuilder:
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created  # describes the attributes as `__init__` has left them
+        has_default_key = self._settings.key is None and live.current.key == self._class_name
+        if is_first_build and has_default_key and not self._process.has_own_process:
+            made = self._construction
+            unsaved = [value for name, value in attributes_of(live.actor).items() if name in self._settings.transient]
+            self._arguments = InitArguments(made.init, (made.args, made.kwargs), created, unsaved)
         sent_by_init = tuple(live.unsent.outgoing)  # the writes of `kv.send` and `kv.enqueue`
 
         with live.scheduler.hold():  # steps 2 to 4
@@ -282,7 +291,10 @@ class ObjectBuilder:
     def _load_attributes(
         self, codec: StateCodec, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ChangeTracker, dict[str, Any]]:
-        """Returns a tracker of the stored bytes, and the attributes, adapted to the class. Raises `MigrationFailed`."""
+        """Returns a tracker of the stored bytes, and the attributes, adapted to the class. Raises `MigrationFailed`
+        and `StateRejected`."""
+        if self._arguments is not None and not self._has_started_once:
+            self._arguments.require_own_state(manifest, self._class_name)
         migrates = has_to_migrate(manifest, self._settings)
         tracker = ChangeTracker(self._class_name, codec, stored)
         saved: dict[str, Any] = {}
@@ -422,6 +434,9 @@ class ObjectBuilder:
         """Returns the manifest for step 5. Its field `initial` has hashes of the values that `__init__` has set, by
         which a later start notices that its own `__init__` sets other values."""
         initial = created.initial(old, self._settings)
+        if self._arguments is not None:
+            kept = {} if has_to_migrate(old, self._settings) else old.arguments
+            old = replace(old, arguments=self._arguments.fingerprints | kept)
         number = BUNDLED_FORMAT if old.is_bundled else FORMAT
         return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=number)
 
@@ -528,9 +543,9 @@ class ObjectBuilder:
 
 
 def _differs_essentially(new: ActorManifest, old: ActorManifest) -> bool:
-    """Whether the manifests differ in more than `format` and `sent_by_init`, the methods to which `__init__` has sent
-    messages. A change of only those two is written too, but does not fail a start in a full store."""
-    return new != replace(old, format=new.format, sent_by_init=new.sent_by_init)
+    """Whether the manifests differ in more than `format`, `arguments` and `sent_by_init`, the methods to which
+    `__init__` has sent messages. A change of only those is written too, but does not fail a start in a full store."""
+    return new != replace(old, format=new.format, arguments=new.arguments, sent_by_init=new.sent_by_init)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -145,7 +145,8 @@ def fit(
     deleted = manifest.initial.keys() - saved.keys()
     renew_factories(saved, created.attributes, actor)
     if has_to_migrate(manifest, settings):
-        saved = _migrated(saved, created, manifest, settings)
+        saved = migrated(saved, created.attributes.keys(), manifest, settings)
+        saved = {name: value for name, value in saved.items() if value is not MISSING}
     # Drop what earlier releases saved, but now counts as a resource that each `__init__` makes again: metrics (release
     # 1.0.0), and an empty pool of child actors (release 1.1.0).
     saved = {name: value for name, value in saved.items() if not created.resource_attributes.is_unsaved(name, value)}
@@ -160,33 +161,33 @@ def fit(
     return saved | new
 
 
-def _migrated(
-    saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
+def migrated(
+    saved: dict[str, Any], created: Iterable[str], manifest: ActorManifest, settings: DurableSettings
 ) -> dict[str, Any]:
-    """Runs the user's `migrate` function, and checks its result."""
+    """Runs the user's `migrate` function, and checks its result. `created`: the attributes of `__init__`."""
     assert settings.migrate is not None
     # `migrate` must return every saved attribute, except those that `__init__` has stopped creating.
-    retired = manifest.initial.keys() - created.attributes.keys()
+    retired = manifest.initial.keys() - created
     needed = saved.keys() - retired
     # A value whose class no longer exists could not be unpickled, and reaches `migrate` as `Encoded` bytes.
     unreadable = [value for value in saved.values() if type(value) is Encoded]
-    migrated: Any = settings.migrate(saved, manifest.version)
-    if not isinstance(migrated, Mapping) or not all(isinstance(name, str) for name in migrated):
-        raise MigrationFailed(f"migrate has returned a {type(migrated).__name__}, not a dict of attributes")
-    missing = sorted(needed - migrated.keys())
+    result: Any = settings.migrate(saved, manifest.version)
+    if not isinstance(result, Mapping) or not all(isinstance(name, str) for name in result):
+        raise MigrationFailed(f"migrate has returned a {type(result).__name__}, not a dict of attributes")
+    missing = sorted(needed - result.keys())
     if missing:
         raise MigrationFailed(
             f"migrate has left out {', '.join(missing)}, and must return every attribute, with the value kv.MISSING "
             "for one that is to be reset or removed"
         )
     unreadable_ids = set(map(id, unreadable))
-    names = [name for name, value in migrated.items() if id(value) in unreadable_ids]
+    names = [name for name, value in result.items() if id(value) in unreadable_ids]
     if names:
         raise MigrationFailed(
             f"the classes of {', '.join(names)} are gone, and migrate has not replaced the value; "
             "name a class that has moved in types=[kv.TypeRule(cls, old_names=[...])]"
         )
-    return {name: value for name, value in migrated.items() if value is not MISSING and name not in settings.transient}
+    return {name: value for name, value in result.items() if name not in settings.transient}
 
 
 def _converted(name: str, saved: dict[str, Any], created: Table[Any, Any] | List[Any], actor: object) -> Any:

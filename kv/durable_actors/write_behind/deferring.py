@@ -193,6 +193,7 @@ class WriteBehindObject(LiveObject):
             self._author = self._last_call = call
             call.sharing = HAS_SHARED if self._owes_dirty_check or unscheduled else MAY_SHARE
             self._possible_read_id = None
+            self._class_containers.accept()
             return
         if call.method is not None and self._expects_commit(call.method):
             # This call may use `kv.enqueue`, and a full queue would reject its checkpoint. Give the answered calls a
@@ -247,7 +248,7 @@ class WriteBehindObject(LiveObject):
         # Path 1: wait for the commit, or for a comparison of the head key.
         must_commit = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
         must_compare = checks_owner and not self.unsent.changes
-        if must_commit or must_compare or not self._try_answer_early():
+        if must_commit or must_compare or self._class_containers.changed() or not self._try_answer_early():
             if not has_own_dirty_check:
                 self.find_changes(call)
             return self._queue_ending(call, ending, must_record=must_record, skips_owner_check=skips_owner_check)

@@ -21,15 +21,22 @@ from typing import Any, Final, NamedTuple
 from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
-from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.admin.inspection import plain_attributes, read_state
+from raft_actors.kv import MISSING, Client, register_types
+from raft_actors.kv.durable_actors.admin.inspection import load_attributes, plain_attributes, read_state
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
+from raft_actors.kv.durable_actors.commit.bundles import open_bundles
 from raft_actors.kv.durable_actors.commit.reading import committed_paths
+from raft_actors.kv.durable_actors.entities.routes import CollectionRoute
+from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.head import ActorHead
 from raft_actors.kv.durable_actors.layout import MANIFESTS, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.process.advice import LOG
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start.versions import migrated
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
 from raft_actors.kv.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
+from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
 from raft_actors.kv.types import Encoded, Versioned
 
@@ -44,6 +51,8 @@ _DAMAGE: Final = (AttributeError, LookupError, TypeError, ValueError)
 """What decoding raises if something else has written to an entity's keys."""
 _ADDED_COLUMNS: Final = ("size_bytes", "last_change", "version")
 """The columns that follow the attributes."""
+_PLAIN: Final[dict[type, Callable[[Any], Any]]] = {Table: dict, List: list}
+_READ_RAW: Final = "pass migrate=False to read each row as it is stored, with its version in the column `version`"
 
 
 class _State(NamedTuple):
@@ -65,9 +74,17 @@ class _Scanned(NamedTuple):
 
 
 def read_frame(
-    store: Client, name: str, attributes: Sequence[str], allow_pickle: bool, on_progress: Callable[[str], None] | None
+    route: CollectionRoute,
+    attributes: Sequence[str],
+    on_progress: Callable[[str], None] | None,
+    *,
+    allow_pickle: bool,
+    migrate: bool,
 ) -> pd.DataFrame:
-    """Does what `Entities.to_frame` describes, for the collection `name`."""
+    """Does what `Entities.to_frame` describes."""
+    store, name = route.store, route.name
+    deployed = _deployed_version(store, name) if migrate and attributes else 0
+    versions: set[int] = set()  # those of the rows' values
     prefix = state_prefix(name)
     phase = f"reading the entities {name!r}"
     rows: dict[str, list[Any]] = {}
@@ -79,9 +96,13 @@ def read_frame(
             entity_id = key.removeprefix(prefix)
             try:
                 state = read()
-                values = plain_attributes(
-                    store, state.manifest, state.stored, allow_pickle=allow_pickle, names=attributes
-                )
+                if state.manifest.version < deployed:
+                    values = _migrated_values(store, key, state, route.settings.get(deployed), attributes, allow_pickle)
+                else:
+                    values = plain_attributes(
+                        store, state.manifest, state.stored, allow_pickle=allow_pickle, names=attributes
+                    )
+                versions.add(max(deployed, state.manifest.version))
                 rows[entity_id] = [*map(values.get, attributes), *_added_values(state)]
                 saved_names.update(values)
             except NotFound:  # deleted since the scan
@@ -91,6 +112,10 @@ def read_frame(
                     raise  # some errors of the store are a `ValueError` too
                 rows[entity_id] = [None] * (len(attributes) + len(_ADDED_COLUMNS))
                 damaged[entity_id] = describe(failure)
+    if migrate and attributes and len(versions) > 1:
+        raise MigrationFailed(
+            f"{name!r} has rows of the versions {sorted(versions)}, and the highest is not deployed: {_READ_RAW}"
+        )
     if damaged:
         first_id = min(damaged)
         text = "to_frame has left the rows of %d damaged entities of %r empty, such as %r: %s"
@@ -101,9 +126,7 @@ def read_frame(
     size_column, time_column, version_column = (_unused_name(column, attributes) for column in _ADDED_COLUMNS)
     frame = pd.DataFrame(list(rows.values()), index, [*attributes, size_column, time_column, version_column])
     frame = frame.astype({size_column: "Int64", time_column: "datetime64[s, UTC]", version_column: "Int64"})
-    frame = frame.sort_index()
-    _warn_of_unmigrated(store, name, frame[version_column].dropna())
-    return frame
+    return frame.sort_index()
 
 
 def _warn_of_unsaved(attributes: list[str], name: str, example_key: str) -> None:
@@ -117,24 +140,36 @@ def _warn_of_unsaved(attributes: list[str], name: str, example_key: str) -> None
         )
 
 
-def _warn_of_unmigrated(store: Client, name: str, versions: pd.Series[int]) -> None:
-    """Warns if a row was saved by a lower version of the class than another row's, or than the deployed version.
-    `versions`: by the entity's id."""
-    newest = max(versions, default=0)
-    with contextlib.suppress(ValueUnreadable):  # entities that were copied into a store have no plan there
-        newest = max(newest, CollectionPlan.decode(store.get(PLANS + name, None)).version)
-    unmigrated = versions[versions < newest]
-    if not unmigrated.empty:
-        LOG.warning(
-            "%d of the %d entities of %r, such as %r, have not migrated to version %d, so to_frame shows their values "
-            "from before the migration: select rows by the column %r, or call each such entity once, which migrates it",
-            len(unmigrated),
-            len(versions),
-            name,
-            unmigrated.index[0],
-            newest,
-            versions.name,
-        )
+def _deployed_version(store: Client, name: str) -> int:
+    try:
+        return CollectionPlan.decode(store.get(PLANS + name, None)).version
+    except ValueUnreadable:  # entities that were copied into a store have no plan there
+        return 0
+
+
+def _migrated_values(
+    store: Client, key: str, state: _State, settings: DurableSettings | None, names: Sequence[str], allow_pickle: bool
+) -> dict[str, Any]:
+    """Returns these attributes of an old state, as the deployed class, which has the `settings`, would load them."""
+    try:
+        if settings is None:
+            raise MigrationFailed("this process has not passed the deployed class to kv.entities")
+        register_types(*settings.types)
+        values, _ = load_attributes(store, state.manifest, open_bundles(state.stored), allow_pickle)
+        values = {name: value for name, value in values.items() if name not in settings.transient}
+        if settings.migrate is not None:
+            if not allow_pickle and Encoded in map(type, values.values()):
+                raise MigrationFailed("migrate needs values that allow_pickle=False leaves unread")
+            values = migrated(values, (), state.manifest, settings)
+        if reset := [name for name in names if values.get(name) is MISSING]:
+            raise MigrationFailed(f"migrate resets {reset[0]} to a value that only __init__ knows")
+        return {
+            name: _PLAIN.get(type(value), lambda same: same)(value) for name, value in values.items() if name in names
+        }
+    except Exception as failure:  # `migrate` may raise anything
+        raise MigrationFailed(
+            f"to_frame cannot migrate {key!r} from version {state.manifest.version} ({describe(failure)}): {_READ_RAW}"
+        ) from failure
 
 
 def _unused_name(name: str, attributes: Sequence[str]) -> str:

@@ -130,6 +130,7 @@ def entities(
         spec = HostSpec(durable_class, options, start_timeout_s)
         # The store's client rejects blocking calls on an event loop, so there `blocking` uses another thread.
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
+    route_to(settings.store, name).settings[settings.version] = settings
     collection = Entities(settings.store, name)
     if not settings.allow_pickle:
         collection._forbid_pickles()

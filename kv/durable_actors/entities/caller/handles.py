@@ -285,7 +285,11 @@ class Entities(CollectionHandle):
 
     @checked()
     def to_frame(
-        self, *attributes: str, allow_pickle: bool | None = None, on_progress: Callable[[str], None] | None = None
+        self,
+        *attributes: str,
+        migrate: bool = True,
+        allow_pickle: bool | None = None,
+        on_progress: Callable[[str], None] | None = None,
     ) -> pd.DataFrame:
         """Returns a pandas `DataFrame` with a row for each stored entity, sorted and indexed by `id`.
 
@@ -294,10 +298,10 @@ class Entities(CollectionHandle):
         attribute with one of these four names, the attribute keeps the name, and the index or the added column gets a
         trailing "_".
 
-        An entity migrates only when it is activated. A warning is logged if a row has a lower version than the
-        deployed class or another row.
+        A row of a lower version than the deployed class is migrated in memory, and keeps its stored `version`. For
+        that, this process must have passed the class to `kv.entities`. No `__init__` or `__setstate__` of it runs.
 
-        The call reads only the store, so it creates, activates and migrates nothing. Each row is one committed state,
+        The call reads only the store, so it creates, activates and changes no entity. Each row is one committed state,
         but two rows may show different moments. An entity that is created or deleted meanwhile may have a row or not.
 
         The values are those of `kv.read_durable`, so one whose class cannot be imported is a `kv.types.Encoded`. An
@@ -306,6 +310,7 @@ class Entities(CollectionHandle):
 
         Args:
             *attributes: The names of saved attributes.
+            migrate: False shows each row as it is stored, so that a column may mix versions.
             allow_pickle: Whether stored values may be unpickled, which runs their writer's code. With False, any
                 attribute that is not built-in data is an `Encoded`. None: the setting of the class that was passed to
                 `kv.entities`, or True for a handle that was made as `Entities(store, name)`.
@@ -313,6 +318,7 @@ class Entities(CollectionHandle):
                 default, a call that takes over 3 s prints such lines to stderr.
 
         Raises:
+            DurableActorError: A row cannot be migrated, or its migration resets one of the `attributes`.
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str.
         """
@@ -320,9 +326,9 @@ class Entities(CollectionHandle):
 
         if not all(isinstance(name, str) for name in attributes):
             raise InvalidArgument(f'{attributes!r:.80} must be names of attributes, as in to_frame("tokens", "plan")')
-        store = self._route.store
+        route = self._route
         unpickles = self._allow_pickle if allow_pickle is None else allow_pickle
-        return blocking(lambda: read_frame(store, self.name, attributes, unpickles, on_progress))
+        return blocking(lambda: read_frame(route, attributes, on_progress, allow_pickle=unpickles, migrate=migrate))
 
     @checked(unchanged_s=_AGE)
     def delete(self, entity_id: str, *, unchanged_s: float | None = None) -> bool:

@@ -6,7 +6,7 @@ Each entry of a `kv.Table` is pickled alone, so a restart would turn a shared ob
     self.current = self.jobs["a"]  # an *alias*: it is recorded, and a load makes the two one object again
     self.tags = self.jobs["a"].tags  # a mutable part of an entry: the dirty check raises `TypeMismatch`
     self.jobs["b"].after = self.jobs["a"]  # a whole entry in another: `TypeMismatch`, unless both are aliases
-    self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, because shared options are common
+    self.jobs["b"].tags = self.jobs["a"].tags  # a part of two entries: a warning, and shared_parts.py rejects a change
 
 An alias is pickled a second time, by the attributes' pickler, and a load takes the entry from that pickle. So aliases
 keep whatever they share with the attributes and with each other.
@@ -37,13 +37,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, MutableMapping, MutableSequence, MutableSet
 from dataclasses import dataclass
 from functools import partial
-from types import CellType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
-from raft_actors.kv.durable_actors.state.objects.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
+from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.objects.overlaps import (
     buffers_among,
     changing_together,
@@ -51,16 +50,16 @@ from raft_actors.kv.durable_actors.state.objects.overlaps import (
     overlapping_between,
     owner_of,
 )
-from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, saved_among, saved_parts
+from raft_actors.kv.durable_actors.state.objects.parts import NO_STATE, can_change, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec, any_table_number
 from raft_actors.kv.durable_actors.state.objects.reductions import Dump
 from raft_actors.kv.durable_actors.state.objects.views import with_whole_base
 from raft_actors.kv.errors import TypeMismatch
 
 _SHARED_PART: Final = (
-    "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, and a later "
-    "change reaches only one: keep what is shared in an attribute and let the entries hold its key, or give each entry "
-    "a copy.deepcopy"
+    "%s is saved entry by entry, so a restart gives %s and %s separate copies of a %s that they now share, which must "
+    "not change: keep what is shared in an attribute and let the entries hold its key, or give each entry a "
+    "copy.deepcopy"
 )
 
 
@@ -107,7 +106,7 @@ def repeated_parts(compared: Iterable[tuple[TrackedTable, Comparison]]) -> set[i
     if len(set(map(id, parts))) == len(parts):  # a shortcut: no object occurs twice
         return owners
     counts = Counter(map(id, parts))
-    return owners | {id(part) for part in parts if counts[id(part)] > 1 and _can_change(part)}
+    return owners | {id(part) for part in parts if counts[id(part)] > 1 and can_change(part)}
 
 
 def find_aliases(
@@ -209,7 +208,7 @@ class _AliasSearch:
     def _shared_parts(self, common_ids: set[int], attributes: Mapping[str, object]) -> set[int]:
         """Returns the ids of the entries' mutable parts that an attribute holds, other than through an alias."""
         candidates = {
-            part_id for part_id in common_ids.difference(self._in_attributes) if _can_change(self._parts[part_id])
+            part_id for part_id in common_ids.difference(self._in_attributes) if can_change(self._parts[part_id])
         }
         if not candidates:
             return set()
@@ -352,13 +351,5 @@ def _is_evidently_mutable(value: Any) -> bool:
         return not is_read_only(value)
     cls: Any = type(value)
     names = (*getattr(value, "__dict__", ()), *getattr(cls, "__slots__", ()))
-    is_assignable = _can_change(value) and cls.__setattr__ is object.__setattr__
+    is_assignable = can_change(value) and cls.__setattr__ is object.__setattr__
     return is_assignable and any(not str(name).startswith("_") for name in names)
-
-
-def _can_change(part: Any) -> bool:
-    """Whether the object itself can change. The objects inside it are not considered here."""
-    kind = kind_of(part)
-    # A cell holds a variable of a closure. Pickling does not keep cells shared even within one attribute.
-    is_variable = type(part) is CellType
-    return not (kind in NO_STATE or kind in FROZEN or is_variable or is_read_only(part))

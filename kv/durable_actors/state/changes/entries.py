@@ -30,7 +30,7 @@ A dirty check calls four methods of `TrackedTable`, in this order:
 `TrackedTable` also fills a table from its stored keys (`load`), and unpickles each entry at its first use (`_read`).
 
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
-may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
+may have any length. The stored bytes are the key as JSON, any `marks`, a newline, and the encoded value.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from raft_actors.kv.durable_actors.state.changes.items import ListItems, Referen
 from raft_actors.kv.durable_actors.state.changes.outside_holders import has_outside_holder
 from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.kv.durable_actors.state.changes.shared_parts import Mark, with_parts
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
@@ -105,6 +106,8 @@ class Comparison:
     held_parts: dict[Any, ReferenceCounts] = field(default_factory=dict)
     """For each compared item of a list: the item's mutable parts to which something outside the item refers, with their
     reference counts (`ListItems.count_references`)."""
+    marks: dict[Any, list[Mark]] = field(default_factory=dict)
+    """What replaces these entries' `TrackedTable.marks`."""
 
 
 class TrackedTable:
@@ -126,6 +129,8 @@ class TrackedTable:
         """The entries as of the last dirty check, by their keys in the table."""
         self._next_number = 0
         """The number for the next new entry."""
+        self.marks: dict[Any, list[Mark]] = {}
+        """For each entry that shares parts with other entries, the marks of those parts (shared_parts.py)."""
 
         # Which entries the next dirty check compares.
         self._uses = TableUses(dict.fromkeys(table))
@@ -171,13 +176,20 @@ class TrackedTable:
         """Whether this table holds the items of a `kv.List`. Each item's key is a number, listed in `_order`."""
         return self.table._order is not None
 
+    @property
+    def removed_keys(self) -> Collection[Any]:
+        return self._uses.removed
+
     def load(self, values: Mapping[str, Pieces]) -> None:
         """Fills the empty table from its stored values, by the last component of their paths."""
         stored = self._store_keys.read(values)
         unread = UnreadEntry(partial(_read, self._saved, self._codec, weakref.ref(self)))
         for number in sorted(stored):
             key_text, pieces = _split_off_key(stored[number])
+            key_text, _, marks_text = key_text.partition(b"\t")
             key = _with_tuples(json.loads(key_text.decode()))
+            if marks_text:
+                self.marks[key] = [Mark(*mark) for mark in json.loads(marks_text)]
             self._saved[key] = _SavedEntry(number, key_text, pieces)
             self.table._entries[key] = unread
             self._next_number = number + 1
@@ -193,6 +205,8 @@ class TrackedTable:
             )
         self.table._entries[key] = value
         self.aliases[key] = False  # an ordinary alias, with no tolerated sharing
+        if key in self.marks:
+            self.marks[key] = with_parts(self.marks[key], value, self._codec)
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
@@ -355,6 +369,12 @@ class TrackedTable:
         comparison.held.update(filter(self._items.is_held, comparison.held_parts))
         for key, references in comparison.references.items():
             self._keep_references(key, references)
+        for key, marks in comparison.marks.items():
+            if key in self._saved and _marks_text(marks) != _marks_text(self.marks.get(key)):
+                comparison.changed.setdefault(key, self._saved[key].pieces)
+            self.marks[key] = marks
+            if not marks:
+                del self.marks[key]
         growth_bytes += self._apply_writes(comparison.changed, changes)
         self._store_keys.flush(changes)
         return growth_bytes
@@ -388,7 +408,7 @@ class TrackedTable:
             else:
                 growth_bytes += size_of(pieces) - size_of(saved.pieces)
             saved.pieces = pieces
-            stored = [saved.key_text + b"\n", *pieces]
+            stored = [saved.key_text + _marks_text(self.marks.get(key)) + b"\n", *pieces]
             self._store_keys.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
         return growth_bytes
 
@@ -486,6 +506,8 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
         classes = set(map(type, parts))
         if not is_outdated and not any(map(is_built_by_user, classes)):
             saved.pieces = pieces
+        if (table := owner()) and key in table.marks:  # a changed class may have shifted the parts' ranks
+            table.marks[key] = [] if is_outdated else with_parts(table.marks[key], value, codec)
     except PickleForbidden:
         raise
     except Exception as failure:  # a pickle runs its writer's code, which may raise anything
@@ -497,6 +519,10 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
             "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
         ) from failure
     return value
+
+
+def _marks_text(marks: list[Mark] | None) -> bytes:
+    return b"\t" + json.dumps([mark[:2] for mark in marks]).encode() if marks else b""
 
 
 def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:

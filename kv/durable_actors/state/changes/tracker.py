@@ -66,6 +66,7 @@ from raft_actors.kv.durable_actors.state.changes.diffs.tracking import TrackedCo
 from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
 from raft_actors.kv.durable_actors.state.changes.entry_cost import AliasCost, EntryCost
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
+from raft_actors.kv.durable_actors.state.changes.shared_parts import require_unshared, update_marks
 from raft_actors.kv.durable_actors.state.objects.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
@@ -287,6 +288,7 @@ class ChangeTracker:
             # The shortcut does not search for shared objects, so it is ruled out if two entries share a part. It is
             # also ruled out if an entry holds a table, because an attribute may hold that same table.
             if not (self._codec.has_nested_tables or repeated_parts(compared)):
+                self._check_shared_parts(self._tables, compared, set(), [])
                 return self._save_numbers(attributes, numbers, compared, authors)
             # `compared` refers to the entries. Step 2 reads their reference counts, and would conclude that the user's
             # code still holds them.
@@ -306,6 +308,7 @@ class ChangeTracker:
         # Step 3: find and pickle the aliases.
         repeated = repeated_parts(compared)  # the ids of the mutable objects that several entries share
         aliases = find_aliases(attributes, dump, tables, repeated, self._codec, is_restart=self._is_restart)
+        self._check_shared_parts(tables, compared, repeated, aliases)
         if aliases:
             pickles[ALIASES] = self._pickle_aliases(aliases, dump, tables)
         self._alias_cost.check(aliases, comparing_s, time.thread_time() - began_s)
@@ -343,6 +346,13 @@ class ChangeTracker:
         for alias in aliases:
             alias.table.aliases[alias.key] = alias.is_tolerated
         return changes
+
+    def _check_shared_parts(
+        self, tables: Mapping[int, TrackedTable], compared: _Compared, repeated_ids: set[int], aliases: list[UsedEntry]
+    ) -> None:
+        for changed in update_marks(dict(compared), repeated_ids, self._codec) if compared else ():
+            if not self._is_restart:
+                require_unshared(changed, tables.values(), dict(compared), aliases)
 
     def _pickle_aliases(self, aliases: list[UsedEntry], dump: Dump, tables: Mapping[int, TrackedTable]) -> Pieces:
         """Returns the pickle of `ALIASES`, which has a row for each alias: the table's number, the key and the value.

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import islice
+from operator import itemgetter
 from types import CellType, FunctionType
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import (
     TypeKind,
     contents,
     is_constant,
+    is_read_only,
     kind_of,
 )
 from raft_actors.kv.durable_actors.state.objects.pandas_blocks import arrays_written_in_place
@@ -60,6 +62,21 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
         for container in _copied_by_getstate(part):
             parts[id(container)] = container
     return parts
+
+
+def can_change(part: Any) -> bool:
+    """Whether the object itself can change. The objects inside it are not considered here."""
+    kind = kind_of(part)
+    # A cell holds a variable of a closure. Pickling does not keep cells shared even within one attribute.
+    is_variable = type(part) is CellType
+    return not (kind in NO_STATE or kind in FROZEN or is_variable or is_read_only(part))
+
+
+def changeable_parts(value: Any, actor: object) -> list[Any]:
+    """Returns the value's parts that can change, in the order of its pickle, which a loaded copy has too."""
+    memo = cpython.memo_of(_search(values := [value], [actor], ()))
+    parts = [part for _, part in sorted(memo.values(), key=itemgetter(0)) if part is not values and part is not actor]
+    return [part for part in parts if type(part) not in SCALARS and can_change(part)]
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:

@@ -4,7 +4,6 @@
 - differences.py: compares a value with its loaded copy, for losses.py.
 - module_globals.py: recognises a decorated function or a marker of a module in a value, for losses.py.
 - removed_attributes.py: warns of a `__getstate__` that removes an attribute from the live object.
-- class_attributes.py: warns of a changed container that belongs to the class, and so is not saved.
 - id_keys.py: warns of a key that is the `id()` of a saved object.
 - places.py: warns of a plain dict or list in the place of a `kv.Table` or `kv.List`.
 - secret_attributes.py: warns of a saved attribute that looks like a secret.

@@ -160,7 +160,7 @@ def test_an_attribute_keeps_its_name_against_the_index_and_the_added_columns(cha
     assert frame.loc[0, list(own)].to_dict() == own
 
 
-def test_a_frame_shows_an_older_version_unmigrated_and_a_new_copy_without_a_time(
+def test_a_frame_shows_an_older_version_and_a_new_copy_without_a_time(
     chat: Entities, kv_store: kv.Client, kv_clock: ManualClock
 ) -> None:
     put(chat, "ann", "bob", tokens=2)
@@ -172,7 +172,7 @@ def test_a_frame_shows_an_older_version_unmigrated_and_a_new_copy_without_a_time
     put(kv.entities(newer, "chat", replace=True), "bob")
     kv.admin.copy_durable(kv_store, ".entities/chat/ann", ".entities/chat/eve")
     frame = chat.to_frame("tokens")
-    assert list(frame.tokens) == [2, 20, 2]
+    assert (list(frame.tokens), list(chat.to_frame("tokens", migrate=False).tokens)) == ([20] * 3, [2, 20, 2])
     assert frame.last_change.dropna().to_dict() == {"ann": created, "bob": created}, "a migration is no change"
 
 
@@ -326,21 +326,66 @@ def test_only_a_frame_needs_pandas(chat: Entities, monkeypatch: pytest.MonkeyPat
         chat.to_frame()
 
 
-def test_a_frame_names_each_rows_version_and_warns_until_all_have_migrated(
-    chat: Entities, caplog: pytest.LogCaptureFixture
-) -> None:
-    put(chat, "ann", "bob", "eve", tokens=10)
-    in_cents = kv.durable(version=2, migrate=lambda old, _: {"tokens": 100 * old["tokens"]})
-    kv.entities(in_cents(type("Profile", (Profile,), {})), "chat", replace=True)
-    chat.to_frame()
-    assert "3 of the 3 entities" in caplog.text
+def deploy(migrate: Callable[..., Any] | None, version: int = 2) -> None:
+    kv.entities(kv.durable(version=version, migrate=migrate)(type("Profile", (Profile,), {})), "chat", replace=True)
+
+
+@both_ways
+@pytest.mark.usefixtures("is_large")
+def test_old_rows_are_migrated_in_memory_and_keep_their_version(chat: Entities, kv_store: kv.Client) -> None:
+    put(chat, "ann", "bob", tokens=10)
+    deploy(lambda old, version: {"tokens": 100 * old["tokens"], "since": version})
+    assert list(chat.to_frame("tokens").tokens) == [1000, 1000]
     put(chat, "ann")
-    frame = chat.to_frame("tokens")
-    assert (list(frame.tokens), list(frame.version)) == ([1000, 10, 10], [2, 1, 1])
-    assert "2 of the 3 entities of 'chat', such as 'bob', have not migrated to version 2" in caplog.text
-    put(chat, "bob", "eve")
-    caplog.clear()
-    assert (list(chat.to_frame("tokens").tokens), caplog.messages) == ([1000] * 3, [])
+    frame = chat.to_frame("tokens", "since")
+    assert (list(frame.tokens), list(frame.since), list(frame.version)) == ([1000, 1000], [1, 1], [2, 1])
+    assert kv.read_durable(kv_store, ".entities/chat/bob") == {"tokens": 10}
+    deploy(None, version=3)  # without a function, a load takes the attributes as they are
+    assert list(chat.to_frame("tokens").tokens) == [1000, 10]
+
+
+def test_a_migration_gets_the_tables_and_lists_as_in_a_host(chat: Entities) -> None:
+    def migrate(old: dict[str, Any], _: int) -> dict[str, Any]:
+        old["table"]["a"].append(type(old["table"]).__name__)
+        old["items"].append(type(old["items"]).__name__)
+        return old
+
+    chat["ann"].collect.remote(a=[]).result(LONG_S)
+    deploy(migrate)
+    table, items, *_ = chat.to_frame("table", "items").loc["ann"]
+    assert (type(table), table, type(items), items) == (dict, {"a": ["Table"]}, list, ["a", "List"])
+
+
+@pytest.mark.parametrize(
+    ("migrate", "cause"),
+    [
+        (lambda old, _: old["typo"], "KeyError"),
+        (lambda *_: None, "not a dict of attributes"),
+        (lambda old, _: old | {"tokens": kv.MISSING}, "resets tokens"),
+        (lambda old, _: old, "allow_pickle=False"),
+        (None, "has not passed the deployed class"),
+    ],
+)
+def test_a_row_that_cannot_be_migrated_raises_and_can_be_read_raw(
+    migrate: Callable[..., Any] | None, cause: str, chat: Entities
+) -> None:
+    put(chat, "ann", tokens=10, day=date(2027, 1, 1))
+    deploy(migrate)
+    if migrate is None:
+        chat._route.settings.clear()  # as in a task that was given the handle
+    with pytest.raises(kv.errors.DurableActorError, match=f"{cause}.*pass migrate=False"):
+        chat.to_frame("tokens", allow_pickle="pickle" not in cause)
+    assert (list(chat.to_frame("tokens", migrate=False).tokens), list(chat.to_frame().version)) == ([10], [1])
+
+
+def test_copies_of_two_versions_without_a_deployment_are_not_mixed(chat: Entities, kv_store: kv.Client) -> None:
+    put(chat, "ann", "bob")
+    deploy(None)
+    put(chat, "ann")
+    for user in chat:
+        kv.admin.copy_durable(kv_store, f".entities/chat/{user}", f".entities/copies/{user}")
+    with pytest.raises(kv.errors.DurableActorError, match=r"versions \[1, 2\].*migrate=False"):
+        Entities(chat.store, "copies").to_frame("tokens")
 
 
 def test_a_copied_entity_has_a_row_before_its_collection_is_deployed(chat: Entities, kv_store: kv.Client) -> None:

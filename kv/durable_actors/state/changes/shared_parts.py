@@ -1,0 +1,93 @@
+"""Rejects a change of an object that entries of tables share, because each entry's pickle has a copy of its own.
+
+For example, the entries "ann" and "bob" hold one list. The dirty check that compares both gives each a *mark*: a random
+name for the list, and its rank among the entry's mutable parts. Marks are stored, so after a restart, when there are
+two lists, a change of either is rejected too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raft_actors.kv.durable_actors.layout import random_name
+from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
+from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
+from raft_actors.kv.errors import TypeMismatch
+
+if TYPE_CHECKING:
+    from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
+    from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
+
+
+class Mark(NamedTuple):
+    name: str
+    rank: int
+    part: Any = None
+    """None until the entry is unpickled."""
+    digest: int = 0
+    """The hash of the part's pickle."""
+
+
+def _digest(part: object, codec: StateCodec) -> int:
+    """Returns 0 for a part with an `ObjectRef`, whose pickle changes by itself, and for one that has no pickle."""
+    met_before = len(codec.references.met)
+    try:
+        pieces = codec.dump([part]).pickles[0]
+    except Unsaveable:
+        return 0
+    return hash(tuple(pieces)) if len(codec.references.met) == met_before else 0
+
+
+def with_parts(marks: list[Mark], value: object, codec: StateCodec) -> list[Mark]:
+    """Completes the stored marks of an entry that has just been unpickled."""
+    parts = changeable_parts(value, codec.actor)
+    return [Mark(name, rank, parts[rank], _digest(parts[rank], codec)) for name, rank, *_ in marks if rank < len(parts)]
+
+
+def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int], codec: StateCodec) -> list[Mark]:
+    """Fills each `Comparison.marks`, and returns the marks whose parts have changed. `repeated_ids`: the mutable
+    objects that are in several compared entries."""
+    tables = {table: comparison for table, comparison in compared.items() if not table.is_list}
+    earlier: dict[int, Mark] = {}
+    for table, comparison in tables.items():
+        for key in (*table.removed_keys, *dict(table.compared_values())) if table.marks else ():
+            comparison.marks[key] = []
+            earlier |= {id(mark.part): mark for mark in table.marks.get(key, ()) if mark.part is not None}
+    known = {part_id: mark._replace(digest=_digest(mark.part, codec)) for part_id, mark in earlier.items()}
+    if not (known or repeated_ids):
+        return []
+    entries = [(table, key, value) for table in tables for key, value in table.compared_values()]
+    parts_of_entries = [changeable_parts(value, codec.actor) for _, _, value in entries]
+    counts = Counter(map(id, chain.from_iterable(parts_of_entries)))
+    whole_ids = {id(value) for _, _, value in entries}  # aliases.py handles these
+    for (table, key, _), parts in zip(entries, parts_of_entries, strict=True):
+        marks = tables[table].marks[key] = []
+        for rank, part in enumerate(parts):
+            if counts[id(part)] > 1 and id(part) in repeated_ids and id(part) not in known:
+                known[id(part)] = Mark(random_name(), rank, part, _digest(part, codec))
+            if id(part) in known and id(part) not in whole_ids:
+                marks.append(known[id(part)]._replace(rank=rank))
+    return [mark for part_id, mark in earlier.items() if mark.digest != known[part_id].digest]
+
+
+def require_unshared(
+    changed: Mark, tables: Iterable[TrackedTable], compared: dict[TrackedTable, Comparison], aliases: list[UsedEntry]
+) -> None:
+    """Raises `TypeMismatch`, unless each entry with this mark saves the change, and a restart would separate none."""
+    new = {(table, key): marks for table, comparison in compared.items() for key, marks in comparison.marks.items()}
+    old = {(table, key): marks for table in tables for key, marks in table.marks.items()}
+    holders = [(entry, mark) for entry, marks in (old | new).items() for mark in marks if mark.name == changed.name]
+    together = {(alias.table, alias.key) for alias in aliases} if len(holders) > 1 else new
+    for (table, key), mark in holders:
+        if (table, key) not in together or mark.part is not changed.part:
+            raise TypeMismatch(
+                f"a {type(changed.part).__name__} has changed that {table.describe(key)} shares with another entry, "
+                "and each entry is saved with a copy of its own: keep what is shared in an attribute and let the "
+                "entries hold its key, or assign a copy.deepcopy to the entry before the change"
+            )
+        if len(holders) == 1:  # the part is no longer shared
+            new[table, key].remove(mark)

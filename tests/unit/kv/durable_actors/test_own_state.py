@@ -1,0 +1,140 @@
+"""An object without `key=` that is no Ray actor does not load a state that came from other arguments."""
+
+from __future__ import annotations
+
+import functools
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.kv.errors import DurableActorError
+
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]
+
+
+class Lines:
+    def add(self, line: str) -> list[str]:
+        vars(self).setdefault("lines", []).append(line)
+        return list(vars(self)["lines"])
+
+
+def notes(init: Callable[..., None], **options: Any) -> Any:
+    return kv.durable(**options)(type("Notes", (Lines,), {"__init__": init}))
+
+
+def direct(self: Any, user: str = "ann") -> None:
+    self.user = user
+
+
+def derived(self: Any, user: str) -> None:
+    self.folder = f"/home/{user.upper()}"
+
+
+def with_an_id(self: Any, user: str) -> None:
+    self.about = {
+        "id": uuid.uuid4(),
+        "user": user,
+    }
+
+
+def through_a_variable(self: Any, user: str) -> None:
+    name = user.title()
+    self.name = name
+
+
+def through_a_parameter(self: Any, user: str, folder: str = "") -> None:
+    if not folder:
+        folder = f"/home/{user}"
+    self.folder = folder
+
+
+def through_a_helper(self: Any, user: str) -> None:
+    self.user = None
+    direct(self, user)
+
+
+def through_a_branch(self: Any, user: str) -> None:
+    if user == "ann":
+        self.role = "admin"
+    else:
+        self.role = "guest"
+
+
+@functools.wraps(direct)
+def decorated(*args: Any, **kwargs: Any) -> None:
+    direct(*args, **kwargs)
+
+
+INDIRECT = [through_a_variable, through_a_parameter, through_a_helper, through_a_branch]
+
+
+@pytest.mark.parametrize("init", [direct, derived, with_an_id, decorated, *INDIRECT])
+def test_another_users_object_is_rejected_and_replaces_nothing(init: Callable[..., None]) -> None:
+    ann = notes(init)("ann")
+    ann.add("PIN")
+    with pytest.raises(DurableActorError, match=r"key='Notes' .*key=lambda user: user"):
+        notes(init)("bob")
+    assert ann.add("tea") == ["PIN", "tea"]
+    assert notes(init)("ann").add("jam") == ["PIN", "tea", "jam"]
+
+
+def test_both_keys_of_the_advice_work() -> None:
+    notes(direct)().add("PIN")
+    with pytest.raises(DurableActorError, match="whose user came from another argument"):
+        notes(direct, version=2, migrate=lambda old, _: old)(user="bob")
+    assert notes(direct)(user="ann").add("tea") == ["PIN", "tea"]
+    assert notes(direct, key="Notes")("bob").add("jam") == ["PIN", "tea", "jam"]
+    assert notes(direct, key=lambda user: user)("bob").add("milk") == ["milk"]
+    assert notes(direct, across_jobs=False)("eve").add("egg") == ["egg"]
+
+
+def test_a_state_without_hashes_of_the_arguments_is_guarded_too_and_loads_in_a_full_store(kv_store: kv.Client) -> None:
+    notes(direct)("ann").add("PIN")
+    manifest = kv_store.get(key := ActorKeys("Notes").manifest)
+    del manifest["arguments"]
+    unreserved(kv_store).put(key, manifest | {"format": 5})
+    kv_store.put("ballast", bytes(10_000))
+    kv_store.set_quota(kv_store.quota().state_bytes - 5000)
+    with pytest.raises(DurableActorError, match="another argument"):
+        notes(direct)("bob")
+    assert notes(direct)("ann").lines == ["PIN"]
+
+
+def test_values_that_no_changed_argument_has_made_may_differ() -> None:
+    def release(limit: int) -> Any:
+        def init(self: Any, user: str, token: str, *, is_verbose: bool) -> None:
+            if is_verbose:
+                print("starting")
+            self.id = f"{user}/{uuid.uuid4()}"
+            self.header = f"Bearer {token}"
+
+        def init_with_a_helper(self: Any, user: str, token: str, **_: bool) -> None:
+            self.header, self.id, self.limit = token, uuid.uuid4(), limit
+            direct(self, user)
+
+        return init, init_with_a_helper
+
+    first, second = release(1), release(2)
+    notes(first[0], transient=("header",))("ann", "old", is_verbose=False).add("a")
+    assert notes(second[0], transient=("header",))("ann", "new", is_verbose=True).add("b") == ["a", "b"]
+    notes(first[1], transient=("header",))("ann", "old").add("c")
+    assert notes(second[1], transient=("header",))("ann", "new").add("d") == ["a", "b", "c", "d"]
+
+
+def test_a_dataclass_is_checked() -> None:
+    @kv.durable
+    @dataclass
+    class Trainer(Lines):
+        epochs: int
+        id: uuid.UUID = field(default_factory=uuid.uuid4)
+
+    Trainer(10).add("a")
+    assert Trainer(epochs=10).add("b") == ["a", "b"]
+    with pytest.raises(DurableActorError, match="key='Trainer'"):
+        Trainer(epochs=20)

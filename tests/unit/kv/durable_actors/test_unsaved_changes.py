@@ -1,0 +1,213 @@
+"""A call raises if it changes a container of its class, or an object that entries of tables share."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections import Counter, deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.errors import TypeMismatch
+from tests.support.kv.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
+from tests.support.kv.waiters import LONG_S
+
+pytestmark = pytest.mark.quick
+
+
+class Base:
+    def __init__(self, _: str = "") -> None:
+        self.count = 0
+        self.users, self.others = kv.Table[str, Any](), kv.Table[str, Any]()
+
+    def run(self, function: Callable[[Any], Any]) -> Any:
+        return function(self)
+
+    @kv.once(by="number")
+    def run_once(self, number: int, function: Callable[[Any], Any]) -> Any:
+        function(self)
+        raise ValueError(number)
+
+
+def durable(members: dict[str, Any] | None = None, **options: Any) -> Any:
+    return kv.durable(**options)(type("Teams", (Base,), members or {}))
+
+
+CONTAINERS = {
+    "list": ([], lambda done: done.append(1)),
+    "large list": (list(range(500)), lambda done: done.pop()),
+    "set": ({1}, lambda done: done.add(2)),
+    "counter": (Counter(a=1), lambda done: done.update("a")),
+    "renamed key": ({"a": None}, lambda done: done.update(b=done.pop("a"))),
+    "full deque": (deque([1], maxlen=1), lambda done: done.append(2)),
+    "bytearray": (bytearray(), lambda done: done.append(2)),
+    "nested": ({"a": [[]]}, lambda done: done["a"][0].append(1)),
+}
+
+
+@pytest.mark.usefixtures("rig")
+class TestClassAttributes:
+    @pytest.mark.parametrize("write_behind_s", [None, 60])
+    @pytest.mark.parametrize(("before", "change"), CONTAINERS.values(), ids=CONTAINERS)
+    def test_each_change_raises_and_is_undone(self, before: Any, change: Any, write_behind_s: float | None) -> None:
+        teams = durable({"done": copy.deepcopy(before)}, write_behind_s=write_behind_s)()
+        for _ in range(2):
+            with pytest.raises(TypeMismatch, match=r"Teams\.done has changed.*transient="):
+                teams.run(lambda self: (setattr(self, "count", 1), change(self.done)))
+            if write_behind_s is None:
+                assert teams.run(lambda self: (self.count, self.done)) == (0, before)
+        assert type(teams).done == before
+
+    def test_a_nested_once_method_that_raises_hides_no_change(self) -> None:
+        teams = durable({"done": []})()
+        with pytest.raises(TypeMismatch):
+            teams.run(lambda self: self.run_once(1, lambda self: self.done.append(1)))
+
+    def test_a_cache_a_start_and_other_code_may_change_it(self) -> None:
+        def restart(self: Any, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+            self.done.append("start")
+
+        cls = durable({"cache": {}, "done": [], "__setstate__": restart}, transient=("cache",))
+        for number in range(2):
+            teams = cls()
+            teams.run(lambda self: self.cache.update({len(self.cache): 1}))
+            cls.done.append(number)
+            assert teams.run(lambda self: (len(self.cache), self.done)) == (number + 1, cls.done)
+
+    def test_a_container_that_an_attribute_holds_is_saved(self, store: kv.Client) -> None:
+        teams = durable({"done": []})()
+        teams.run(lambda self: setattr(self, "own", self.done) or self.own.append(1))
+        assert kv.read_durable(store, "it")["own"] == [1]
+
+    @on_a_loop
+    async def test_only_the_async_call_that_has_changed_it_raises(self) -> None:
+        async def finish(self: Any, task: str) -> int:
+            self.done.extend(task)
+            await asyncio.sleep(0)
+            return len(self.done)
+
+        teams = durable({"done": [], "finish": finish})()
+        results = await asyncio.gather(*map(teams.finish, ["", "a", ""]), return_exceptions=True)
+        assert [each if type(each) is int else type(each) for each in results] == [0, TypeMismatch, 0]
+
+
+@pytest.mark.usefixtures("kv_store")
+def test_an_entity_only_warns_of_its_class(caplog: pytest.LogCaptureFixture) -> None:
+    def finish(self: Any) -> int:
+        self.done.append(1)
+        return len(self.done)
+
+    teams = kv.entities(durable({"done": [], "finish": finish}), "teams", hosts=1)
+    assert [teams[name].finish.remote().result(LONG_S) for name in "ab"] == [1, 2]
+    assert caplog.text.count("Teams.done has changed") == 1
+
+
+def found(part: Any = None, *, table: str = "users") -> Any:
+    def share(self: Any) -> None:
+        tags = [] if part is None else copy.deepcopy(part)
+        self.users["ann"] = {"own": [], "tags": tags}
+        getattr(self, table)["bob"] = SimpleNamespace(tags=tags, own=[])
+
+    teams = durable()()
+    teams.run(share)
+    return teams
+
+
+def tag(self: Any) -> None:
+    self.users["ann"]["tags"].append("red")
+
+
+PARTS = {
+    "list": ([], lambda tags: tags.append(1)),
+    "nested": ({"a": [set()]}, lambda tags: tags["a"][0].add(1)),
+    "object": (SimpleNamespace(), lambda tags: setattr(tags, "a", 1)),
+    "array": (np.zeros(3), lambda tags: tags.fill(1)),
+}
+
+
+@pytest.fixture(params=[False, True], ids=["at once", "after a restart"])
+def later(request: pytest.FixtureRequest, rig: DurableRig) -> Callable[[Any], Any]:
+    return lambda teams: durable()() if request.param else teams
+
+
+class TestSharedParts:
+    @pytest.mark.parametrize("table", ["users", "others"])
+    @pytest.mark.parametrize(("part", "change"), PARTS.values(), ids=PARTS)
+    def test_each_change_raises_and_is_undone(self, part: Any, change: Any, table: str, later: Any) -> None:
+        teams = later(found(part, table=table))
+        for take in lambda self: self.users["ann"]["tags"], lambda self: getattr(self, table)["bob"].tags:
+            with pytest.raises(TypeMismatch, match=r"shares with another entry.*copy\.deepcopy"):
+                teams.run(lambda self, take=take: change(take(self)))
+            assert repr(teams.run(take)) == repr(part)
+
+    def test_other_parts_may_change_and_a_read_writes_nothing(self, later: Any, rig: DurableRig) -> None:
+        teams = later(found())
+        teams.run(lambda self: self.users["ann"]["own"].append([]) or self.users["bob"].own.append(1))
+        teams = later(teams)
+        write_count = rig.write_count
+        assert teams.run(lambda self: (self.users["ann"]["own"], self.users["bob"].own)) == ([[]], [1])
+        assert rig.write_count == write_count
+        with pytest.raises(TypeMismatch):
+            teams.run(tag)
+
+    @pytest.mark.parametrize(
+        "separate",
+        [
+            lambda self: self.users["ann"].update(tags=copy.deepcopy(self.users["ann"]["tags"])),
+            lambda self: setattr(self.users["bob"], "tags", []),
+            lambda self: self.users.__delitem__("bob"),
+        ],
+        ids=["copied", "the other is copied", "the other is deleted"],
+    )
+    def test_a_part_that_is_no_longer_shared_may_change(self, separate: Any, later: Any) -> None:
+        teams = later(found())
+        teams.run(separate)
+        for _ in range(2):
+            (teams := later(teams)).run(tag)
+        assert later(teams).run(lambda self: self.users["ann"]["tags"]) == ["red", "red"]
+
+    def test_a_change_through_a_removed_entry_or_a_third_one_raises(self, later: Any) -> None:
+        teams = later(found())
+        with pytest.raises(TypeMismatch, match="the entry 'bob'"):
+            teams.run(lambda self: self.users.pop("ann")["tags"].append(1))
+        teams.run(lambda self: self.users.update(eve=[self.users.pop("bob").tags]))
+        with pytest.raises(TypeMismatch):
+            later(teams).run(lambda self: self.users["eve"][0].append(1))
+
+    def test_entries_that_attributes_hold_may_change_what_they_share(self, later: Any) -> None:
+        def share(self: Any) -> None:
+            tags: list[str] = []
+            self.both = [{"tags": tags}, {"tags": tags}]
+            self.users.update(zip(["ann", "bob"], self.both, strict=True))
+
+        (teams := durable()()).run(share)
+        (teams := later(teams)).run(tag)
+        teams = later(teams)
+        assert teams.run(lambda self: self.users["bob"]["tags"]) == ["red"]
+        teams.run(lambda self: self.both.pop() and None)
+        with pytest.raises(TypeMismatch):
+            later(teams).run(tag)
+
+    @pytest.mark.usefixtures("rig")
+    def test_a_restart_never_raises(self) -> None:
+        found()
+        teams = durable({"__setstate__": lambda self, state: vars(self).update(state) or tag(self)})()
+        assert teams.run(lambda self: self.users["ann"]["tags"]) == ["red"]
+
+    @pytest.mark.parametrize("fault", [answer_lost, die, full])
+    def test_the_marks_are_committed_with_the_entries(self, fault: Any, rig: DurableRig) -> None:
+        teams = found()
+        rig.writes.extend([fault] * (1 + (fault is full)))
+        try:
+            teams.run(lambda self: self.users["ann"].update(tags=[]))
+        except Exited, kv.StoreFull:
+            with pytest.raises(TypeMismatch):
+                durable()().run(tag)
+        else:
+            durable()().run(tag)
