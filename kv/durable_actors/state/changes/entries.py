@@ -42,7 +42,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import filterfalse, islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.process.advice import warn_once
@@ -51,9 +51,9 @@ from raft_actors.kv.durable_actors.state.changes.items import ListItems, Referen
 from raft_actors.kv.durable_actors.state.changes.outside_holders import has_outside_holder
 from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
-from raft_actors.kv.durable_actors.state.changes.shared_parts import Mark, with_parts
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
+from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.objects.primitives import Author
 from raft_actors.kv.durable_actors.state.objects.references import SavedReference
@@ -89,6 +89,17 @@ class _SavedEntry:
     @property
     def size_bytes(self) -> int:
         return len(self.key_text) + size_of(self.pieces)
+
+
+class Mark(NamedTuple):
+    """Identifies a part that an entry shares with other entries (shared_parts.py)."""
+
+    name: str
+    rank: int
+    part: Any = None
+    """None until the entry is unpickled."""
+    digest: int = 0
+    """The hash of the part's pickle."""
 
 
 @dataclass(slots=True)
@@ -206,7 +217,7 @@ class TrackedTable:
         self.table._entries[key] = value
         self.aliases[key] = False  # an ordinary alias, with no tolerated sharing
         if key in self.marks:
-            self.marks[key] = with_parts(self.marks[key], value, self._codec)
+            self.marks[key] = _with_parts(self.marks[key], value, self._codec)
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
@@ -507,7 +518,7 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
         if not is_outdated and not any(map(is_built_by_user, classes)):
             saved.pieces = pieces
         if (table := owner()) and key in table.marks:  # a changed class may have shifted the parts' ranks
-            table.marks[key] = [] if is_outdated else with_parts(table.marks[key], value, codec)
+            table.marks[key] = [] if is_outdated else _with_parts(table.marks[key], value, codec)
     except PickleForbidden:
         raise
     except Exception as failure:  # a pickle runs its writer's code, which may raise anything
@@ -519,6 +530,24 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
             "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
         ) from failure
     return value
+
+
+def digest_of(part: object, codec: StateCodec) -> int:
+    """Returns 0 for a part with an `ObjectRef`, whose pickle changes by itself, and for one that has no pickle."""
+    met_before = len(codec.references.met)
+    try:
+        pieces = codec.dump([part]).pickles[0]
+    except Unsaveable:
+        return 0
+    return hash(tuple(pieces)) if len(codec.references.met) == met_before else 0
+
+
+def _with_parts(marks: list[Mark], value: object, codec: StateCodec) -> list[Mark]:
+    """Completes the stored marks of an entry that has just been unpickled."""
+    parts = changeable_parts(value, codec.actor)
+    return [
+        Mark(name, rank, parts[rank], digest_of(parts[rank], codec)) for name, rank, *_ in marks if rank < len(parts)
+    ]
 
 
 def _marks_text(marks: list[Mark] | None) -> bytes:

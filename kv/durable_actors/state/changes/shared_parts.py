@@ -10,42 +10,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft_actors.kv.durable_actors.layout import random_name
+from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
+from raft_actors.kv.durable_actors.state.changes.entries import Comparison, Mark, TrackedTable, digest_of
 from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.objects.unsaveable import Unsaveable
 from raft_actors.kv.errors import TypeMismatch
-
-if TYPE_CHECKING:
-    from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
-    from raft_actors.kv.durable_actors.state.changes.entries import Comparison, TrackedTable
-
-
-class Mark(NamedTuple):
-    name: str
-    rank: int
-    part: Any = None
-    """None until the entry is unpickled."""
-    digest: int = 0
-    """The hash of the part's pickle."""
-
-
-def _digest(part: object, codec: StateCodec) -> int:
-    """Returns 0 for a part with an `ObjectRef`, whose pickle changes by itself, and for one that has no pickle."""
-    met_before = len(codec.references.met)
-    try:
-        pieces = codec.dump([part]).pickles[0]
-    except Unsaveable:
-        return 0
-    return hash(tuple(pieces)) if len(codec.references.met) == met_before else 0
-
-
-def with_parts(marks: list[Mark], value: object, codec: StateCodec) -> list[Mark]:
-    """Completes the stored marks of an entry that has just been unpickled."""
-    parts = changeable_parts(value, codec.actor)
-    return [Mark(name, rank, parts[rank], _digest(parts[rank], codec)) for name, rank, *_ in marks if rank < len(parts)]
 
 
 def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int], codec: StateCodec) -> list[Mark]:
@@ -57,7 +28,7 @@ def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int
         for key in (*table.removed_keys, *dict(table.compared_values())) if table.marks else ():
             comparison.marks[key] = []
             earlier |= {id(mark.part): mark for mark in table.marks.get(key, ()) if mark.part is not None}
-    known = {part_id: mark._replace(digest=_digest(mark.part, codec)) for part_id, mark in earlier.items()}
+    known = {part_id: mark._replace(digest=digest_of(mark.part, codec)) for part_id, mark in earlier.items()}
     if not (known or repeated_ids):
         return []
     entries = [(table, key, value) for table in tables for key, value in table.compared_values()]
@@ -68,7 +39,7 @@ def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int
         marks = tables[table].marks[key] = []
         for rank, part in enumerate(parts):
             if counts[id(part)] > 1 and id(part) in repeated_ids and id(part) not in known:
-                known[id(part)] = Mark(random_name(), rank, part, _digest(part, codec))
+                known[id(part)] = Mark(random_name(), rank, part, digest_of(part, codec))
             if id(part) in known and id(part) not in whole_ids:
                 marks.append(known[id(part)]._replace(rank=rank))
     return [mark for part_id, mark in earlier.items() if mark.digest != known[part_id].digest]
