@@ -30,6 +30,7 @@ from raft_actors.kv.protocol.queues import (
     Peeked,
     Purge,
     Purged,
+    PutBack,
     QueueState,
     Release,
 )
@@ -70,9 +71,8 @@ def delay_ms(delay_s: float) -> int:
 def enqueue(limits: Limits, enqueue: Enqueue) -> StoreRequest[int]:
     """Request to append items. Its result is the number that were added."""
     data, count = queue_commands.encode_enqueue(enqueue, limits=limits), len(enqueue.items)
-    is_exempt = enqueue.is_forced or not count
     keys = (order_key("queue", enqueue.name),) if count else ()
-    request = StoreRequest("enqueue", data, results.decode_number, keys=keys, is_exempt=is_exempt, count=count or 1)
+    request = StoreRequest("enqueue", data, results.decode_number, keys=keys, is_exempt=not count, count=count or 1)
     return request.about(enqueue.name, rows.enqueue_columns if count else None)
 
 
@@ -103,6 +103,13 @@ def release(lease_id: int, release: Release, count: int, name: bytes) -> StoreRe
     data = queue_commands.encode_release(lease_id, release)
     request = StoreRequest("end_lease", data, results.decode_removed, is_urgent=True, count=count)
     return request.about(name, rows.release_columns)
+
+
+def put_back(put_back: PutBack) -> StoreRequest[int]:
+    data, count = queue_commands.encode_put_back(put_back), len(put_back.items)
+    request = StoreRequest("enqueue", data, results.decode_number, is_exempt=True, count=count)
+    request.is_sheddable = False  # the items would be lost
+    return request.about(put_back.name, rows.enqueue_columns)
 
 
 def claimed(lease_id: int, start_after: int, count: int) -> StoreRequest[list[Item]]:

@@ -52,7 +52,7 @@ _CLAIM: Final = Struct(f"<BQHHQQ{PROCESS_BYTES}sBHH")
 
 
 class NewItem(NamedTuple):
-    """An item to enqueue. The last two fields are set only by `raft-kv load`, and for an item that is put back."""
+    """An item to enqueue. The last two fields are set only by `raft-kv load`."""
 
     value: bytes
     """Encoded."""
@@ -83,7 +83,7 @@ class Enqueue(NamedTuple):
     waiter: int = 0
     """The lease with which the producer has waited; it ends. 0: none."""
     is_forced: bool = False
-    """Whether to ignore `maxsize` and the quota, for an item that was taken and has reached no consumer."""
+    """Whether to ignore `maxsize` and the quota, as clients before 4.0 did instead of a `PutBack`."""
 
 
 class Dequeue(NamedTuple):
@@ -142,6 +142,14 @@ class Release(NamedTuple):
 UNTRIED: Final = Release(is_try=False)
 EXPIRED: Final = Release(is_try=True, error=b"the claim expired: its process died, stood still or was cut off")
 REVOKED: Final = Release(is_try=True, error=b"the claim was ended from outside")
+
+
+class PutBack(NamedTuple):
+    """Undoes the acknowledgement of a `get` whose items have reached no consumer. Its result is the number added."""
+
+    name: bytes
+    claim: int
+    items: Sequence[Item]
 
 
 class PurgeMode(IntEnum):
@@ -293,6 +301,10 @@ def encode_await_capacity(asked: AwaitCapacity) -> bytes:
 def encode_release(lease_id: int, release: Release) -> bytes:
     """Ends a claim or a waiter. Its result is like a delete's."""
     return _encode(Opcode.RELEASE, lease_id, *release._replace(error=release.error[:TEXT_BYTES_MAX]))
+
+
+def encode_put_back(put_back: PutBack) -> bytes:
+    return _encode(Opcode.PUT_BACK, put_back.name, put_back.claim, *chain.from_iterable(put_back.items))
 
 
 def encode_purge(purge: Purge) -> bytes:
@@ -455,6 +467,16 @@ def decode_release(command: bytes) -> tuple[int, Release]:
             return lease_id, Release(is_try, delay_ms, error, only)
         case _:
             raise COMMAND_MALFORMED.of()
+
+
+def decode_put_back(command: bytes) -> PutBack:
+    match fields_of(command):
+        case [name, int(claim), *fields] if len(fields) % len(Item._fields) == 0:
+            require_count(len(fields) // len(Item._fields))
+            items = list(map(Item._make, _rows(fields, len(Item._fields))))
+            if all(_is_within(x.number) and _new_item([x.value, x.key, 0, x.tries, x.error]) for x in items):
+                return PutBack(decode_name(name), claim, items)
+    raise COMMAND_MALFORMED.of()
 
 
 def decode_purge(command: bytes) -> Purge:

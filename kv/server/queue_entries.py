@@ -174,8 +174,8 @@ class Entries:
         The index of deduplication keys does not store the item's number, but the index key's version reveals it.
         Suppose that `add` writes an item as write 100, which is also the item's number. The index key is then write
         101, or 102 if a due time comes in between, and is not rewritten while the item is unfinished. So the first pass
-        covers only the two numbers below the version. A retried dead letter keeps its number but gets a new index key,
-        so a second pass starts from 0.
+        covers only the two numbers below the version. A retried dead letter, or an item that was put back, keeps its
+        number but gets a new index key, so a second pass starts from 0.
         """
         if version := self._keys.version(_TAKEN + name + _END + key):
             for first in (max(0, version - 2), 0):

@@ -234,6 +234,18 @@ class QueueTable:
         for name in settings:
             self.give_reservations(name, now_ms)
 
+    def put_back(self, name: bytes, items: Iterable[Item], now_ms: int) -> int:
+        """Adds acknowledged items again, at their old positions and regardless of `maxsize` and the quota. Skips an
+        item that is still in the queue, or whose key another item has taken. Returns how many it has added."""
+        added = 0
+        for number, tries, key, _, value in items:
+            found = (x.number for state in ITEM_STATES for x in islice(self._entries.walk(name, state, number), 1))
+            if number not in found and not self._entries.is_taken(name, key):
+                self._entries.add(QueueEntry(name, EntryState.WAITING, number, tries, 0, key), value)
+                added += 1
+        self.give_reservations(name, now_ms)
+        return added
+
     def is_claim(self, lease_id: int) -> bool:
         """Whether the lease holds items. A waiter's lease has a key in its queue too, but holds nothing."""
         key = self._leases.any_queue_key(lease_id)

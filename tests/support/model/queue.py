@@ -18,6 +18,7 @@ from raft_actors.kv.protocol.queues import (
     NewItem,
     Purge,
     PurgeMode,
+    PutBack,
     Release,
     Wait,
 )
@@ -189,6 +190,20 @@ class Queue:
             if new not in added:
                 self.shared.record("duplicate key skipped", new.value)
         return len(added)
+
+    def put_back(self, command: PutBack) -> int:
+        """Returns how many items were added."""
+        count = len(self.items)
+        for number, tries, key, _, value in command.items:
+            if any(each.number == number for each in self.items):
+                continue
+            if key and any(each.key == key for each in self.unfinished):
+                self.shared.record("duplicate key skipped", value)
+                continue
+            earlier = sum(each.number is not None and each.number < number for each in self.items)
+            self.items.insert(earlier, Item(value, key, tries, number=number))
+            self.shared.record("item put back", value)
+        return len(self.items) - count
 
     def await_capacity(self, command: AwaitCapacity) -> Grant | None:
         reject_if({SETTINGS_DIFFER: differs(self.settings, command.declared)})

@@ -199,6 +199,11 @@ class Model:
             case Opcode.ENQUEUE:
                 enqueue = queues.decode_enqueue(command)
                 return self.named(NameKind.QUEUE, enqueue.name).enqueue(enqueue)
+            case Opcode.PUT_BACK:
+                put_back = queues.decode_put_back(command)
+                self._end(put_back.claim, UNTRIED)
+                self._settle()
+                return self.named(NameKind.QUEUE, put_back.name).put_back(put_back)
             case Opcode.AWAIT_CAPACITY:
                 asked = queues.decode_await_capacity(command)
                 return self.named(NameKind.QUEUE, asked.name).await_capacity(asked)
@@ -339,7 +344,9 @@ _DECODERS: Final[dict[Opcode, Callable[[bytes], tuple[int, Any]]]] = {
     **dict.fromkeys((Opcode.CLAIM, Opcode.AWAIT_CAPACITY), _grant),
     **dict.fromkeys((Opcode.ACKNOWLEDGE, Opcode.CONFIGURE_V2, Opcode.FORGET, Opcode.SKIP), _accepted),
     **dict.fromkeys((Opcode.END_LEASE, Opcode.RELEASE), lambda result: (0, results.decode_removed(result))),
-    **dict.fromkeys((Opcode.ENQUEUE, Opcode.TAKE_V2), lambda result: (0, results.decode_number(result))),
+    **dict.fromkeys(
+        (Opcode.ENQUEUE, Opcode.PUT_BACK, Opcode.TAKE_V2), lambda result: (0, results.decode_number(result))
+    ),
     Opcode.RENEW: lambda result: (0, results.decode_ended(result)),
     Opcode.PURGE: lambda result: (0, queues.decode_purged(result).handled),
     Opcode.TRANSACT: _transacted,

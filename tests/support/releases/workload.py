@@ -10,12 +10,15 @@ import datetime
 import math
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import Any
 
 from raft_actors import kv
+from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.protocol.conditions import Condition
+from raft_actors.kv.protocol.queues import PutBack
 
 YEAR_S = 365 * 86_400
 VALUES = {
@@ -77,10 +80,13 @@ class Workload:
         key = f"{prefix}swapped"
         seen, value = kv.version_of(key), kv.value_of(key)
         holds = [seen != 0, seen < 2**62, seen <= 2**62, seen > 1, seen >= 1, value == 2, value == 2.0, value != 3]
+        holds += [value == store.encode(2.0), value != store.encode(3)]
         # Only older clients send these two, which compare encodings.
         holds += [Condition(ConditionKind.VALUE_IS, key, 2), Condition(ConditionKind.VALUE_IS_NOT, key, 2.0)]
         store.commit(compare=holds, then={f"{prefix}then": 1})
         store.commit(compare=[seen == 0], then={f"{prefix}then": 2}, otherwise={f"{prefix}otherwise": 1})
+        with suppress(kv.errors.TypeMismatch):
+            store.commit(compare=kv.value_of(f"{prefix}value/pickled") != 1, then={f"{prefix}then": 3})
         store.counter(f"{prefix}counter").add(5)
         store.set_quota(1)  # not the present size: a key that expires meanwhile would make room
         with suppress(kv.StoreFull):
@@ -99,7 +105,7 @@ class Workload:
         store.counter(f"{prefix}leased").add()
         store.put(f"{prefix}leased/log", "a", lease=lease)
         store.append(f"{prefix}leased/log", "b")
-        self._kept.append(held := store.lock(f"{prefix}lock").acquire())
+        self._kept.append(held := _in_another_thread(store.lock(f"{prefix}lock").acquire))
         store.put(f"{prefix}fenced", 1, fence=held)
         with suppress(kv.LeaseEnded), store.lock(f"{prefix}outer") as outer:
             store.put(f"{prefix}fenced", 1, fence=held)  # two fences
@@ -109,7 +115,7 @@ class Workload:
         self._wait(lambda: store.aio.lock(f"{prefix}lock").acquire())
         store.semaphore(f"{prefix}semaphore").configure(permits=2)
         self._kept.append(store.semaphore(f"{prefix}semaphore").acquire())
-        self._kept.append(store.election(f"{prefix}election").lead().acquire())
+        self._kept.append(_in_another_thread(store.election(f"{prefix}election").lead().acquire))
         barrier = store.aio.barrier(f"{prefix}barrier", parties=2)
         self._wait(lambda: asyncio.gather(barrier.wait(), barrier.wait()))
         self._wait(barrier.wait)
@@ -138,6 +144,11 @@ class Workload:
             _claim(jobs).release(error="no such file")
         jobs.drop_dead(jobs.dead_letters()[1].number)
         self._kept.append(_claim(jobs))
+        returned = store.queue(f"{prefix}returned")
+        returned.put_nowait_batch(["put back", "behind it"])
+        (job := _claim(returned)).ack()
+        again = PutBack(f"{prefix}returned".encode(), job.id, job._held.items)  # as after a cancelled `get`
+        store._calls.wait(queue_requests.put_back(again))
 
     def _waiters(self, prefix: str, name: str) -> None:
         """Two consumers wait at an empty queue and two producers at a full one. The first of each gets a
@@ -160,6 +171,12 @@ class Workload:
         loop = self._runners.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop)).get_loop()
         self._kept.append(task := loop.create_task(waiter()))
         loop.run_until_complete(asyncio.wait([task], timeout=0.3))
+
+
+def _in_another_thread[T](acquire: Callable[[], T]) -> T:
+    """A lock fences the later commands of the thread that has acquired it, and the log must hold plain ones too."""
+    with ThreadPoolExecutor(1) as threads:
+        return threads.submit(acquire).result()
 
 
 def _claim(queue: kv.types.Queue) -> kv.types.Claim:
@@ -185,3 +202,4 @@ def check(store: kv.Client, prefix: str) -> None:
     assert not jobs.put("again", key="once")
     state = jobs.state()
     assert (state.delayed, state.waiting + state.claimed + state.dead) == (1, 4)
+    assert [*store.queue(f"{prefix}returned").peek().values()] in ([], ["put back", "behind it"])  # since 4.0

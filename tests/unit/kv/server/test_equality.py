@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
+import operator
 import os
 import pickle
 import random
 import subprocess
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
+from decimal import Decimal
 from typing import Any, NoReturn
 
 import numpy as np
@@ -136,6 +139,11 @@ def test_the_deepest_tuple_fits_on_a_small_stack() -> None:
     assert subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps(pair)) == b"True\n"
 
 
+def test_bytes_that_look_like_equal_tuples_are_unequal() -> None:
+    assert not is_equal([b"\x91\x01"], [b"\x91\xc3"])
+    assert not is_equal([b"\x91\x01"], [(1,)])
+
+
 def test_equal_values_of_the_most_different_sizes() -> None:
     assert is_equal([1] * 1000, [1.0] * 1000)
     assert is_equal([1.0] * 1000, [1] * 1000)
@@ -158,6 +166,47 @@ def test_a_pickle_equals_only_its_own_bytes() -> None:
     assert is_equal(one, one)
     assert not is_equal(one, other)
     assert not is_equal(one, {"a": "b" * 50})
+
+
+class Status(enum.StrEnum):
+    CANCELLED = "cancelled"
+
+
+class TestAStoredPickle:
+    @pytest.mark.parametrize(
+        ("stored", "plain"), [(Status.CANCELLED, "cancelled"), (OrderedDict(a=1), {"a": 1}), ([Decimal(1)], [1])]
+    )
+    @pytest.mark.parametrize("compare", [operator.eq, operator.ne])
+    def test_a_plain_operand_is_rejected(self, store: kv.Client, stored: Any, plain: Any, compare: Any) -> None:
+        store.put("order", stored)
+        conditions = [kv.version_of("order") > 0, compare(kv.value_of("order"), plain)]
+        changes: dict[str, Any] = {"then": {"shipped": 1}, "otherwise": {"held": 1}}
+        for commit in (
+            lambda: store.commit(compare=conditions),
+            lambda: store.commit(compare=conditions, **changes),
+            lambda: store.submit_commit(compare=conditions, **changes).result(),
+            lambda: asyncio.run(store.aio.commit(compare=conditions, **changes)),
+        ):
+            with error_cases.PICKLE_COMPARED.raises():
+                commit()
+        assert store.count() == 1
+        found = store.get_versioned("order")  # the error's advice
+        assert found is not None
+        assert found.value == plain
+        assert store.commit(compare=kv.version_of("order") == found.version, **changes).held
+
+    def test_missing_and_an_encoded_operand_are_compared(self, store: kv.Client) -> None:
+        store.put("k", Status.CANCELLED)
+        value = kv.value_of("k")
+        holding = [value != kv.MISSING, value == store.encode(Status.CANCELLED), value != store.encode("cancelled")]
+        assert store.commit(compare=holding).held
+        assert not store.commit(compare=value == kv.MISSING).held
+
+
+def test_a_nan_equals_only_identical_bytes() -> None:
+    assert is_equal([1, math.nan], [1, math.nan])
+    assert not is_equal([1, math.nan], [1.0, math.nan])
+    assert not is_equal(-math.nan, math.nan)
 
 
 ONE, FLOAT_ONE = b"\x01", b"\xcb\x3f\xf0" + bytes(6)
@@ -219,7 +268,9 @@ class TestTheWorkIsBounded:
         assert "a" not in store
         assert store.commit(compare=kv.version_of("k") == version, then={"a": 1}).held  # the error's advice
 
-    def test_nothing_is_decoded_if_bytes_kinds_or_sizes_decide(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_nothing_is_decoded_if_bytes_kinds_sizes_or_a_difference_decide(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         def fail(*_: object, **__: object) -> NoReturn:
             pytest.fail("a value was decoded")
 
@@ -227,3 +278,12 @@ class TestTheWorkIsBounded:
         assert is_equal([1] * 1000, [1] * 1000)
         for stored, operand in (([1] * 1000, [1]), ([1], [1] * 1000), ("a", "b"), (b"a", b"b"), ([1], 1)):
             assert not is_equal(stored, operand)
+        route = [(number, 1) for number in range(1000)]
+        for other in (
+            [(7, 7), *route[1:]],
+            [*route[:-1], (7, 7)],
+            [(0.0, 1), *route[1:], 7],
+            [(0.0, 1), *route[:0:-1]],
+        ):
+            assert not is_equal(route, other)
+            assert not is_equal({"a": 1, "b": (route,)}, {"b": (other,), "a": True})

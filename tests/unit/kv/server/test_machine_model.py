@@ -128,9 +128,9 @@ class Model:
         if kind in VERSION_KINDS:
             return VERSION_KINDS[kind](0 if found is None else found.version, operand)
         is_equal = found is not None and to_encoded(found.value) == to_encoded(operand)
-        if kind in (ConditionKind.VALUE_EQUALS, ConditionKind.VALUE_DIFFERS):
+        if kind not in (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT):
             is_equal = found is not None and found.value == operand
-        return is_equal is (kind in (ConditionKind.VALUE_IS, ConditionKind.VALUE_EQUALS))
+        return is_equal is (kind in (ConditionKind.VALUE_IS, ConditionKind.VALUE_EQUALS, ConditionKind.PLAIN_EQUALS))
 
 
 def check_size(value: Any) -> None:

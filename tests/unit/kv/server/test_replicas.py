@@ -154,6 +154,10 @@ class Traffic:
                 items = [self._item() for _ in range(pick((0, 1, 1, 3)))]
                 enqueue = queues.Enqueue(name.encode(), self._declared(), items, wait.waiter, self._rng.random() < 0.1)
                 return queues.encode_enqueue(enqueue, limits=limits)
+            case Opcode.PUT_BACK:
+                number = self._machine.write_count + 1 - self._rng.randrange(20)
+                item = queues.Item(number, 0, pick((b"", b"k")), b"", b"\x01x")
+                return queues.encode_put_back(queues.PutBack(name.encode(), lease_id, [item] * pick((1, 2))))
             case Opcode.DEQUEUE:
                 return queues.encode_dequeue(queues.Dequeue(name.encode(), pick((b"k", b"l"))))
             case Opcode.CLAIM:
