@@ -12,6 +12,7 @@ from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.settings.attachment import require_same_archive
 from raft_actors.config import ArchiveOptions
+from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.storage import directory
@@ -20,7 +21,6 @@ from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
 from tests.unit.cluster.stepped import KeeperOnFakes, running
-from tests.unit.cluster.test_bootstrap import ALL, holding
 
 pytestmark = pytest.mark.quick
 
@@ -100,7 +100,9 @@ def test_a_directory_that_joins_the_start_late_is_checked_too(knows_configuratio
     start that left it."""
     keeper = KeeperOnFakes(options_of(3))
     keeper.actors.listed = running(MemberId(0))
-    keeper.actors.says = {MemberId(0): holding(0, ALL) if knows_configuration else None}
+    if knows_configuration:
+        members = (Member(member_id=MemberId(each), directory_id=directory_id(each), voter=True) for each in range(3))
+        keeper.state.configuration = Configuration(members=tuple(members))
     if running_last is not None:
         keeper.actors.rows = {0: {"state": "running", "last_term": running_last.term, "last_index": running_last.index}}
     keeper.nodes.holds = Mock(spec=Holds, last=late_last, cluster=None)
