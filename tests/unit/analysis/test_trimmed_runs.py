@@ -143,6 +143,6 @@ def test_a_correct_store_raises_no_alarm_and_a_stale_read_does(tmp_path: Path, s
 
 @pytest.mark.parametrize("value", [2**20 - 1, 2e9, None])
 def test_the_limit_is_a_whole_number_of_at_least_a_mebibyte(value: Any) -> None:
-    with pytest.raises(kv.ConfigError, match="at least 1048576"):
+    with pytest.raises(kv.ConfigError, match="at least 1048576" if type(value) is int else "of the type int"):
         kv.Config(record_bytes_max=value)
     assert kv.Config(record_bytes_max=1048576)
