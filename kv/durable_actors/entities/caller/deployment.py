@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.common.checks import DURATION, TIME_LIMIT, checked
+from raft_actors.common.signatures import signature_of
 from raft_actors.errors import ConfigError
 from raft_actors.kv.durable_actors.collection_keys import (
     PROTOCOL,
@@ -259,7 +260,7 @@ def _checked_settings(cls: Any) -> DurableSettings:
                 f"remove {option}= from kv.durable of {cls.__name__}"
             )
     try:
-        inspect.signature(cls.__init__).bind(None, "id")  # type: ignore[misc]
+        signature_of(cls.__init__).bind(None, "id")  # type: ignore[misc]
     except TypeError:
         raise ConfigError(
             f"an entity is created as {cls.__name__}(id): give the class an __init__ that needs only that argument"
@@ -286,7 +287,7 @@ def _kind(method: Method) -> MethodKind:
 def _parameters(method: Method) -> tuple[StoredParameter, ...]:
     definition = getattr(method.function, FORWARDS, method.function)  # an inherited method has a forwarder
     # The outermost function counts, because a decorator may supply arguments of the function that it wraps.
-    signature = inspect.signature(definition, follow_wrapped=False)
+    signature = signature_of(definition, follow_wrapped=False)
     return tuple((each.name, int(each.kind), each.default is not each.empty) for each in signature.parameters.values())
 
 
