@@ -17,7 +17,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import cache, lru_cache
 from typing import Any, Final, TypeAlias
@@ -36,6 +36,7 @@ from ray.exceptions import (
 )
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors.common.process import in_thread
 from raft_actors.common.system import require_supported_system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
@@ -95,8 +96,8 @@ def has_left_ray() -> bool:
 
     Ray does not announce every exit, so the end of the main thread counts too.
     """
-    # From Python 3.12 on, the main thread counts as alive until the thread pools have finished. The flag comes earlier.
-    is_exiting = _has_left_ray or getattr(threading, "_SHUTTING_DOWN", False) or not threading.main_thread().is_alive()
+    # The main thread counts as alive until the thread pools have finished. Python sets this flag before that.
+    is_exiting = _has_left_ray or getattr(threading, "_SHUTTING_DOWN", False)
     return is_exiting and (_worker_connection is not None or ray_internals.is_worker_process())
 
 
@@ -112,22 +113,24 @@ def runtime_context() -> Any:
     return ray.get_runtime_context()
 
 
-def call_with_own_task_ids(function: Callable[[], None]) -> None:
+def call_with_own_task_ids[T](function: Callable[[], T]) -> T:
     """Calls `function` in a thread whose actor calls get unique task ids, and waits for it.
 
     Ray 2.61 derives a call's task id from the task that the calling thread runs. While an actor ends, as in
     `__ray_shutdown__`, its main thread runs no task, so the calls of all ending actors get the same ids. Ray aborts an
     actor that runs two calls with one id at the same time. Only in that case does this function start a new thread.
     """
-    if threading.current_thread() is threading.main_thread() and is_worker() and not runtime_context().get_task_id():
-        with ThreadPoolExecutor(1, "last calls") as pool:
-            try:
-                calling = pool.submit(function)
-            except RuntimeError:  # no thread can be started: rather risk equal ids than skip the call
-                pass
-            else:
-                return calling.result()
-    return function()
+    return in_thread("raft-last-calls", function).result() if _runs_no_task() else function()
+
+
+def _runs_no_task() -> bool:
+    return is_worker() and threading.current_thread() is threading.main_thread() and not runtime_context().get_task_id()
+
+
+def _guard_task_ids() -> None:
+    """Precedes each public call's use of Ray. It changes a function of Ray, so it waits until a worker needs that."""
+    if _runs_no_task():
+        ray_internals.around_actor_calls(call_with_own_task_ids)
 
 
 def was_restarted() -> bool:
@@ -205,6 +208,7 @@ def reject_dead_connection() -> None:
         )
     if has_left_ray():
         raise UnsupportedEnvironment(f"{LEFT_RAY}; nothing was done: make this call before the task or the actor ends")
+    _guard_task_ids()
 
 
 @lru_cache(maxsize=1)
@@ -225,6 +229,7 @@ def head_timeout(timeout_s: float | None = None, *, silence_s: float | None = No
     """
     with IN_USE:  # after another thread's `ray.shutdown()`, the call's next step would start a new Ray cluster
         if (name := connection()) is not None:
+            _guard_task_ids()
             with scope(_head_of(name), timeout_s, silence_s):
                 yield
             return

@@ -369,3 +369,37 @@ def test_the_last_rows_of_exiting_actors_are_sent_with_different_task_ids(
             assert ids.read_text() != before, "the actor has taken no batch at its exit"
     noted = ids.read_text().split()
     assert len(set(noted)) == len(noted)
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("call", ["connect", "status"])
+def test_after_a_public_call_exiting_actors_call_others_with_different_task_ids(
+    group_name: str, data_dir: str, tmp_path: Path, call: str
+) -> None:
+    """The probe stands for the keeper, the injector or a durable actor: every call to an actor begins in one place."""
+    ids = tmp_path / "ids"
+
+    @ray.remote(num_cpus=0)
+    class Probe:
+        def note(self):
+            with ids.open("a") as file:
+                print(ray.get_runtime_context().get_task_id(), file=file)
+
+    @ray.remote(num_cpus=0)
+    class Leaver:
+        def pid(self, probe):
+            self.probe = probe
+            return os.getpid()
+
+        def __ray_shutdown__(self):
+            getattr(kv, call)(group_name)
+            ray.get(self.probe.note.remote(), timeout=PATIENCE_S)
+
+    with start(group_name, data_dir, tmp_path / "runs", has_faults=False):
+        probe = Probe.remote()
+        for _ in range(2):
+            leaver = Leaver.remote()
+            pid = ray.get(leaver.pid.remote(probe), timeout=PATIENCE_S)
+            leaver.__ray_terminate__.remote()
+            eventually(lambda pid=pid: not psutil.pid_exists(pid), EXIT_S)
+    assert len(set(ids.read_text().split())) == 2

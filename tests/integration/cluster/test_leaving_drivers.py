@@ -5,6 +5,7 @@ The stores never upload by themselves, so only a flush brings a write into the a
 
 from __future__ import annotations
 
+import logging
 import secrets
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import ray
 
 import raft_actors
 from raft_actors import kv
@@ -76,10 +78,22 @@ def driver(name: str, source: str) -> subprocess.CompletedProcess[str]:
         ("pass", 0),
         (TERMINATE, signal.SIGTERM),
         pytest.param(f"before_disconnect(lambda: time.sleep(4)); {TERMINATE}", signal.SIGTERM, marks=SLOW),
+        pytest.param(
+            f"signal.signal(signal.SIGALRM, print); before_disconnect(lambda: time.sleep(4)); {TERMINATE}",
+            signal.SIGTERM,
+            marks=SLOW,
+        ),
         pytest.param("raise ValueError", 1, marks=SLOW),
         pytest.param("held.release(); ray.shutdown(); os._exit(0)", 0, marks=SLOW),
     ],
-    ids=["exit", "SIGTERM", "SIGTERM and a slow exit", "exception", "ray.shutdown"],
+    ids=[
+        "exit",
+        "SIGTERM",
+        "SIGTERM and a slow exit",
+        "the same with a handler of SIGALRM",
+        "exception",
+        "ray.shutdown",
+    ],
 )
 def test_the_archive_gets_the_submitted_writes_and_the_release(archived: Archived, ending: str, code: int) -> None:
     prefix = secrets.token_hex(4)
@@ -112,6 +126,132 @@ def test_a_driver_flushes_what_its_tasks_wrote(archived: Archived) -> None:
     assert (done.returncode, archived.lag()) == (0, 0), done.stderr
     with kv.connect(archived.name, timeout_s=PATIENCE_S) as store:
         assert store.count("task/") == 500
+
+
+def test_a_flush_follows_the_submitted_writes(archived: Archived) -> None:
+    with kv.connect(archived.name, timeout_s=PATIENCE_S) as store:
+        futures = [store.submit_put("checkpoint", bytes(600_000)) for _ in range(10)]
+        store.flush()
+        assert all(future.done() for future in futures)
+        assert archived.lag() == 0
+
+
+@pytest.mark.parametrize(
+    "caller",
+    [
+        "task",
+        pytest.param("method", marks=SLOW),
+        pytest.param("generator", marks=SLOW),
+        pytest.param("global", marks=SLOW),
+    ],
+)
+def test_a_task_returns_after_its_submitted_writes(archived: Archived, caller: str) -> None:
+    name = archived.name
+
+    def submit(store: kv.Client) -> bool:
+        """Returns whether the last write was unfinished, which shows that `submit_put` does not wait."""
+        futures = [store.submit_put(caller, [number, bytes(600_000)]) for number in range(1, 11)]
+        return not futures[-1].done()
+
+    def task() -> bool:
+        return submit(kv.connect(name, timeout_s=PATIENCE_S))
+
+    def generator() -> Iterator[bool]:
+        yield task()
+
+    def with_global() -> bool | None:
+        if (store := vars(kv).get("kept")) is not None:
+            return submit(store)
+        vars(kv)["kept"] = kv.connect(name, timeout_s=PATIENCE_S)
+        return None
+
+    class Writer:
+        def method(self) -> bool:
+            return task()
+
+    with kv.connect(name, timeout_s=PATIENCE_S) as reader:
+        reader.get(caller)
+        if caller == "method":
+            writer = ray.remote(num_cpus=0)(Writer).remote()
+            was_unfinished = ray.get(writer.method.remote(), timeout=PATIENCE_S)
+        elif caller == "generator":
+            (was_unfinished,) = ray.get(list(ray.remote(generator).remote()), timeout=PATIENCE_S)
+        else:
+            remote, was_unfinished = ray.remote(task if caller == "task" else with_global), None
+            while was_unfinished is None:
+                was_unfinished = ray.get(remote.remote(), timeout=PATIENCE_S)
+        assert (reader.get(caller)[0], was_unfinished) == (10, True)
+
+
+@SLOW
+def test_a_tasks_failed_write_is_logged_when_it_returns(archived: Archived, tmp_path: Path) -> None:
+    name, path = archived.name, tmp_path / "log"
+
+    @ray.remote(max_calls=2)
+    def task() -> None:
+        logging.getLogger("raft_actors").addHandler(logging.FileHandler(path))
+        store = vars(kv)["failing"] = kv.connect(name, timeout_s=PATIENCE_S)
+        store.put("number", 1)
+        store.submit_append("number", [1])
+
+    ray.get(task.remote(), timeout=PATIENCE_S)
+    assert "TypeMismatch" in path.read_text()
+
+
+@pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=SLOW), pytest.param("spawn", marks=SLOW)])
+def test_a_child_of_multiprocessing_finishes_its_writes(archived: Archived, tmp_path: Path, method: str) -> None:
+    source = f"""
+        import multiprocessing
+        kv.connect  # the parent has imported the client
+
+        def work():
+            ray.init()
+            store = kv.connect(name, timeout_s=60)
+            store.lock("x").acquire()
+            for number in range(500):
+                store.submit_put(f"{method}-child/{{number}}", number)
+
+        if __name__ == "__main__":
+            child = multiprocessing.get_context("{method}").Process(target=work)
+            child.start()
+            child.join()
+            sys.exit(child.exitcode)
+    """
+    (script := tmp_path / "parent.py").write_text(PRELUDE + textwrap.dedent(source))
+    done = python(str(script), archived.name)
+    assert (done.returncode, archived.lag()) == (0, 0), done.stderr
+    with kv.connect(archived.name, timeout_s=PATIENCE_S) as store:
+        assert (store.count(f"{method}-child/"), store.contenders()) == (500, [])
+
+
+@SLOW
+def test_a_sigterm_in_rays_exit_handler_keeps_the_flush(archived: Archived) -> None:
+    source = """
+        def terminate():
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(100)
+
+        kv.connect(name, timeout_s=60).put("terminated", 1)
+        ray._private.worker.global_worker.shutdown_rdt_manager = terminate  # precedes the handler's sleep
+    """
+    done = driver(archived.name, source)
+    assert ("SystemExit" in done.stderr, archived.lag()) == (True, 0), done.stderr
+
+
+@SLOW
+def test_on_ray_the_users_alarm_is_left_alone(archived: Archived) -> None:
+    source = """
+        store = kv.connect(name, timeout_s=60)
+        store.put("alarm", 0)
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        signal.alarm(3)
+        with store.lock("x"):
+            for number in range(200):
+                store.submit_put("alarm", number)
+        sys.exit(signal.alarm(0) > 3)
+    """
+    done = driver(archived.name, source)
+    assert done.returncode == 0, done.stderr
 
 
 def test_the_end_of_a_block_waits_for_submitted_writes(archived: Archived) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import threading
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -162,7 +161,7 @@ def test_sigterm_takes_effect_after_the_flush(cluster: Cluster, caplog: pytest.L
 
 @pytest.mark.parametrize(
     ("left_s", "handler", "is_postponed"),
-    [(2.9, signal.SIG_DFL, True), (0, signal.SIG_DFL, False), (60, signal.SIG_DFL, False), (2.9, print, False)],
+    [(2.9, "_raylet.so", True), (0, "_raylet.so", False), (60, "_raylet.so", False), (2.9, "", False)],
 )
 def test_only_rays_abort_after_a_sigterm_is_postponed(
     cluster: Cluster, left_s: float, handler: object, is_postponed: bool
@@ -171,21 +170,22 @@ def test_only_rays_abort_after_a_sigterm_is_postponed(
     cluster.add("a", DONE)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(signal, "getitimer", lambda _: (left_s, 0))
-        patch.setattr(signal, "getsignal", lambda _: handler)
+        patch.setattr("raft_actors.network.disconnecting.library_of_handler", lambda _: handler)
         patch.setattr(signal, "setitimer", lambda _, seconds: alarms.append(seconds))
         leave()
     assert any(seconds > exit_flush.FLUSH_S for seconds in alarms) is is_postponed
 
 
-def test_it_needs_no_new_thread(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    def reject(_: object) -> None:
-        raise RuntimeError("can't create new thread at interpreter shutdown")
-
-    monkeypatch.setattr(threading.Thread, "start", reject)
-    monkeypatch.delattr(exit_flush, "head_timeout")  # its requests run in threads
-    cluster.add("a", DONE)
-    leave()
+@pytest.mark.parametrize(("answer", "repeats"), [(DONE, True), (BROKEN, False)])
+def test_an_exit_flushes_before_rays_handler_which_repeats_only_a_success(
+    cluster: Cluster, answer: object, repeats: bool
+) -> None:
+    cluster.add("a", answer)
+    exit_flush.flush_driver()
     assert cluster.asked
+    cluster.asked.clear()
+    leave()
+    assert bool(cluster.asked) is repeats
 
 
 def test_a_command_flushes_only_what_it_has_started_or_written_to(cluster: Cluster) -> None:

@@ -56,6 +56,34 @@ class TestFlush:
         assert [decode_query(call.data).flush_index for call in rig.calls] == [0]
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
 
+    def test_it_follows_the_writes_that_began_before_it_and_no_others(self) -> None:
+        rig = held_rig()
+        first, _, number = rig.submit(b"1", keys=["a"]), rig.submit(b"2", keys=["a"]), flush(rig)
+        rig.pass_time(50)
+        assert {call.kind for call in rig.held} == {OperationKind.COMMAND}
+        rig.effect = lambda call: "hold" if b"later" in call.data else "deliver"
+        rig.submit(b"later", 60_000)
+        rig.deliver_held()
+        rig.pass_time(50)
+        assert [type(rig.result(each)) for each in (first, number)] == [bytes, bytes]
+        assert not rig.batcher.generations.has_unflushed
+
+    def test_behind_an_unfinished_write_it_fails_at_its_own_deadline(self) -> None:
+        rig = held_rig()
+        rig.submit(timeout_ms=60_000)
+        number = flush(rig, timeout_ms=100)
+        rig.pass_time(101)
+        assert isinstance(rig.result(number), FlushFailed)
+        assert "earlier writes did not finish within 0.1 s" in str(rig.result(number))
+
+    def test_behind_a_write_that_has_timed_out_it_is_sent(self) -> None:
+        rig = Rig().connected()
+        rig.effect = lambda call: "hold" if call.kind.is_command else "deliver"
+        rig.submit(timeout_ms=100)
+        number = flush(rig)
+        rig.pass_time(1_000)
+        assert isinstance(rig.result(number), bytes)
+
     def test_a_retry_asks_the_new_leader_for_the_same_flush_index(self) -> None:
         rig = held_rig()
         number = flush(rig)
