@@ -7,7 +7,6 @@ writes and waiters there are. There is no lock, because a signal handler may wri
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections.abc import Callable
 from typing import Final
@@ -16,48 +15,63 @@ next_number: Final = itertools.count(1).__next__
 """Returns a number above those of all writes so far, and below those of all later ones."""
 
 
-class _Link:
-    __slots__ = ("is_open", "number", "older", "waiters")
+class Link:
+    """A write in one chain."""
 
-    def __init__(self) -> None:
-        self.number, self.is_open = next_number(), True
-        self.older: _Link | None = None
+    __slots__ = ("chain", "is_open", "number", "older", "waiters")
+
+    def __init__(self, chain: UnfinishedWrites) -> None:
+        self.chain, self.number, self.is_open = chain, next_number(), True
+        self.waiters: list[tuple[Callable[[], object], int]] = []
+        self.older: Link | None = None
         """All writes between that one and this one have ended."""
-        self.waiters: Final[list[tuple[Callable[[], object], int]]] = []
+
+    def join(self) -> None:
+        self.older, self.chain.newest = self.chain.newest, self  # has no call, so no thread or signal comes between
+
+    def finish(self) -> None:
+        """Records the end of the write, whatever its outcome, and moves its waiters on. It may be repeated."""
+        self.is_open = False
+        self.chain.finished_count += 1
+        if (older := self.older) is not None and not older.is_open:
+            self.older = older = _unfinished(older)
+        while self.waiters:
+            try:
+                waiter = self.waiters.pop(0)
+            except IndexError:  # another thread has taken the last one
+                return
+            _attach(older, *waiter)
 
 
 class UnfinishedWrites:
-    """Some writes in flight, each represented by any hashable object. Thread-safe."""
+    """A chain of writes in flight. For `add` and `finish`, any hashable object stands for a write. Thread-safe."""
 
     def __init__(self) -> None:
-        self._links: Final[dict[object, _Link]] = {}
-        self._newest: _Link | None = None
+        self._links: Final[dict[object, Link]] = {}
+        self.newest: Link | None = None
         self.finished_count = 0
 
     def __bool__(self) -> bool:
-        return bool(self._links)
+        return self.has_any_since(0)
 
     def has_any_since(self, number: int) -> bool:
-        return _unfinished(self._newest, number) is not None
+        return _unfinished(self.newest, number) is not None
 
     def add(self, write: object) -> None:
-        link = self._links[write] = _Link()
-        link.older, self._newest = self._newest, link  # without a call, no thread or signal handler comes between
+        if write not in self._links:
+            link = self._links[write] = Link(self)
+            link.join()
 
     def finish(self, write: object) -> None:
-        """Records the end of a write, whatever its outcome. A repeat does nothing."""
         if (link := self._links.pop(write, None)) is not None:
-            self.finished_count += 1
-            link.is_open, link.older = False, _unfinished(link.older)
-            if link.waiters:
-                _move_waiters(link)
+            link.finish()
 
     def then(self, callback: Callable[[], object], since: int = 0) -> None:
         """Calls `callback` in any thread, once the writes so far have ended. It ignores those up to number `since`."""
-        _attach(self._newest, callback, since)
+        _attach(self.newest, callback, since)
 
 
-def _unfinished(link: _Link | None, since: int = 0) -> _Link | None:
+def _unfinished(link: Link | None, since: int = 0) -> Link | None:
     """Returns this link or the next older one that is unfinished, if its number is above `since`."""
     while link is not None and link.number > since:
         if link.is_open:
@@ -66,16 +80,10 @@ def _unfinished(link: _Link | None, since: int = 0) -> _Link | None:
     return None
 
 
-def _attach(newest: _Link | None, callback: Callable[[], object], since: int) -> None:
+def _attach(newest: Link | None, callback: Callable[[], object], since: int) -> None:
     if (link := _unfinished(newest, since)) is None:
         callback()
         return
     link.waiters.append((callback, since))
     if not link.is_open:  # checked second: either `finish` finds the waiter, or this finds the end
-        _move_waiters(link)
-
-
-def _move_waiters(link: _Link) -> None:
-    while link.waiters:
-        with contextlib.suppress(IndexError):  # another thread has taken the last one
-            _attach(link.older, *link.waiters.pop(0))
+        link.finish()

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from ray.exceptions import TaskCancelledError
 
+from raft_actors.client.submitted import finish_task
 from raft_actors.common.signatures import signature_of
 from raft_actors.simulation.ray_calls.gate import reject
 from raft_actors.simulation.ray_calls.objects import Outcome, Parcel, RayWorker, Ref, calling_worker, failure
@@ -127,6 +128,8 @@ class RemoteCall:
             with exit_as_a_crash():
                 value = self.invoke(function := find())
                 value = await value if inspect.iscoroutinefunction(function) else value
+            if not is_async:
+                finish_task(is_method=True)  # waits for the clients that the call has created, as on Ray
             may_retry = False
             if self.is_cancelled and self.actor is not None and not is_async:
                 return [TaskCancelledError] * count

@@ -143,7 +143,7 @@ class TestSuperseded:
     @pytest.mark.parametrize("knows_leader", [True, False])
     def test_every_kind_of_operation_ends_at_once_and_definitely(self, knows_leader: bool) -> None:
         rig = held_rig() if knows_leader else Rig(effect=lambda _: "hold")
-        numbers = [rig.submit(), rig.read(), rig.stale(), flush(rig)]
+        numbers = [flush(rig), rig.submit(), rig.read(), rig.stale()]
         answer_all(rig, SUPERSEDED)
         for number in numbers:
             assert isinstance(error := rig.result(number), Superseded)
