@@ -4,10 +4,8 @@ From its grant to its release, a lock fences every change that its holder makes.
 generator that took the lock, with the asyncio tasks that inherit its context. So a lock's `LockScope` is kept in the
 context (`contextvars`), and under the generators that were running at the grant (raft_actors/common/generators.py).
 
-                                    a `with` block    `acquire`
-    the clients that it fences      all of its store  its own: a Ray worker runs later tasks in the same context
-    a call that passes `fence=`     is fenced too     is not: its caller may hold many locks, and names the right one
-    a task that outlives the loss   stays fenced      is fenced until the release
+A block fences all clients of its store. An `acquire` fences only its own client, because a Ray worker runs later tasks
+in the same context. It also spares a call with its own `fence=`, whose caller may hold many independent locks.
 
 There is no mutex, because a signal handler or a finalizer may write, acquire or release.
 """
@@ -21,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.common.generators import ByGenerator, is_stream, running_generators
+from raft_actors.common.generators import ByGenerator, is_entering, running_generators
 from raft_actors.kv.errors import LeaseEnded
 from raft_actors.kv.protocol.requests import Fence, LeaseToken
 
@@ -77,9 +75,7 @@ class LockScope(LeaseToken):
         return self._lost()
 
     def _lost(self) -> LeaseEnded:
-        origin, end = (
-            ("the enclosing `with` block", "leave the block") if self.is_block else ("acquire()", "release it")
-        )
+        origin, end = ("the enclosing block", "leave the block") if self.is_block else ("acquire()", "release it")
         error: LeaseEnded = self.held.ended_error(
             f"the lock {self.held.name!r} of {origin}, under which this call or its task began, is no longer held, so "
             f"nothing was written: {end} and acquire the lock again, or pass fence=None to a write that does not need "
@@ -134,8 +130,7 @@ def _without_superseded(scopes: list[LockScope]) -> Iterable[LockScope]:
 def open_acquired(held: Any) -> LockScope:
     """Makes the permit fence the calling code, until its release."""
     if (older := _ACQUIRED.get()) is not None and not older.spare:
-        _relink(_acquired())
-        older = _ACQUIRED.get()
+        older = _relink(_acquired())
     scope = LockScope(held, is_block=False)
     _ACQUIRED.set(_Link(ref(scope), older, 0 if older is None else older.spare - 1))
     return scope
@@ -152,11 +147,12 @@ def _acquired() -> list[LockScope]:
     return live
 
 
-def _relink(scopes: list[LockScope]) -> None:
+def _relink(scopes: list[LockScope]) -> _Link | None:
     link = None
     for count, scope in enumerate(reversed(scopes), 1):
         link = _Link(ref(scope), link, count)
     _ACQUIRED.set(link)
+    return link
 
 
 class LockBlock:
@@ -168,7 +164,7 @@ class LockBlock:
 
     def __init__(self, held: Any) -> None:
         self.scope: Final = LockScope(held, is_block=True)
-        self._is_in_stream = any(map(is_stream, self.scope.generators))
+        self._is_in_stream = not all(map(is_entering, self.scope.generators))
         # A task that has outlived a lost block is no longer fenced by it once it has the same lock itself.
         enclosing = (s for s in _BLOCKS.get() if s.applies and (s.lock != self.scope.lock or s.held.is_in_block))
         self._token = _BLOCKS.set((*enclosing, self.scope))

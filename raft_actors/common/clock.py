@@ -17,7 +17,6 @@ import socket
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
@@ -129,33 +128,12 @@ class Wakeup:
                 return
 
 
-class TimedQueue[T]:
-    """A first-in, first-out queue whose `put` never blocks. Thread-safe. Its user must bound its length."""
+class TimedQueue[T](queue.SimpleQueue[T]):
+    """A queue whose every wait has a limit. Thread-safe. Its user must bound its length."""
 
-    def __init__(self) -> None:
-        self._items: deque[T] = deque()
-        self._wakeup = Wakeup()
-
-    def put(self, item: T) -> None:
-        self._items.append(item)
-        self._wakeup.wake()
-
-    def empty(self) -> bool:
-        return not self._items
-
-    def get(self, timeout_s: float) -> T:
-        """Waits for the oldest item. Raises `queue.Empty` after `timeout_s` seconds."""
-        until_s = time.monotonic() + timeout_s
-        # A wait that a signal handler has prolonged reports a timeout, even if an item came in time.
-        while self._items or self._wakeup.wait(until_s - time.monotonic()) or self._items:
-            try:
-                item = self._items.popleft()
-            except IndexError:  # the wake-up was for an item that is already taken
-                continue
-            if self._items:
-                self._wakeup.wake()  # two puts can leave one wake-up, and another thread may wait too
-            return item
-        raise queue.Empty
+    def get(self, timeout_s: float) -> T:  # type: ignore[override]
+        """Waits for the oldest item. Raises `queue.Empty` after `timeout_s` seconds, which may be negative."""
+        return super().get(timeout=max(0.0, timeout_s))
 
 
 # -- a client's runtime -----------------------------------------------------------------------------------------------

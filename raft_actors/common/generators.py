@@ -36,14 +36,10 @@ def running_generators() -> list[FrameType]:
     return [frame for frame in own_frames() if frame.f_code.co_flags & _GENERATOR]
 
 
-def is_stream(generator: FrameType) -> bool:
-    """Whether a running generator yields items to a consumer. A `@contextmanager` yields to the body of a block."""
-    return generator.f_back is None or generator.f_back.f_code.co_name not in _ENTERING
-
-
 def is_entering(frame: FrameType) -> bool:
-    """Whether a running frame begins a block for its caller."""
-    return frame.f_code.co_name in _ENTERING or bool(frame.f_code.co_flags & _GENERATOR and not is_stream(frame))
+    """Whether a running frame begins a block for its caller, as the generator of a `@contextmanager` does."""
+    entering = frame.f_back if frame.f_code.co_flags & _GENERATOR else frame
+    return entering is not None and entering.f_code.co_name in _ENTERING
 
 
 class Stream:
@@ -55,7 +51,7 @@ class Stream:
 
     @staticmethod
     def innermost() -> Stream | None:
-        return next((Stream(frame) for frame in running_generators() if is_stream(frame)), None)
+        return next((Stream(frame) for frame in running_generators() if not is_entering(frame)), None)
 
     @property
     def has_yielded(self) -> bool:

@@ -165,7 +165,7 @@ class ServerLink:
         call that finds this lock held does not wait, and is not sent."""
         self._calls: Waits[IpcFrame] = Waits()
         """The calls in flight on the shared connection, by number."""
-        self._unsent = queue.SimpleQueue[bytes | None]()  # noqa: TID251 - no wait has a timeout
+        self._unsent = queue.SimpleQueue[bytes | None]()
         """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
         self._unsent_queued = self._unsent_written = 0
         """How many items callers have added to `_unsent`, and how many the writer has sent. If the two are equal,

@@ -39,17 +39,6 @@ def test_items_come_in_order_and_once() -> None:
         items.get(0)
 
 
-def test_an_item_counts_although_the_wait_reports_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    items = TimedQueue[int]()
-
-    def wait(_timeout_s: float) -> bool:
-        items.put(1)
-        return False
-
-    monkeypatch.setattr(items._wakeup, "wait", wait)
-    assert items.get(LONG_S) == 1
-
-
 def test_no_reader_keeps_waiting_while_there_is_an_item() -> None:
     items = TimedQueue[int]()
     with ThreadPoolExecutor(4) as pool:

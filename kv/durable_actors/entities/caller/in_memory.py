@@ -72,7 +72,7 @@ class LocalStream:
 
     def __init__(self, call: Future[Any]) -> None:
         self._completed = LocalAnswer(call)
-        items = queue.SimpleQueue[object]()  # noqa: TID251 - no wait has a timeout
+        items = queue.SimpleQueue[object]()
         self._items = items
         self._has_ended = False
         self.count = 0

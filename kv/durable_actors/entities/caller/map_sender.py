@@ -116,7 +116,7 @@ class MapSender:
         envelope gets twice that, 6. More would travel in vain, and a timeout or a deletion would make them all
         unknown."""
         self._open: dict[Future[Any], _Piece] = {}
-        self._ended = queue.SimpleQueue[Future[Any] | None]()  # noqa: TID251 - no wait has a timeout
+        self._ended = queue.SimpleQueue[Future[Any] | None]()
         """The keys of `_open` that are done. None stands for a `stop`."""
         self._lock = threading.Lock()
         """Held to send a piece and to note outcomes, so that neither happens after `stop`."""
