@@ -30,7 +30,6 @@ from raft_actors.kv.protocol.queues import (
     Peeked,
     Purge,
     Purged,
-    PutBack,
     QueueState,
     Release,
 )
@@ -105,11 +104,11 @@ def release(lease_id: int, release: Release, count: int, name: bytes) -> StoreRe
     return request.about(name, rows.release_columns)
 
 
-def put_back(put_back: PutBack) -> StoreRequest[int]:
-    data, count = queue_commands.encode_put_back(put_back), len(put_back.items)
-    request = StoreRequest("enqueue", data, results.decode_number, is_exempt=True, count=count)
+def put_back(name: bytes, claim: int, items: list[Item]) -> StoreRequest[int]:
+    data = queue_commands.encode_put_back(name, claim, items)
+    request = StoreRequest("enqueue", data, results.decode_number, is_exempt=True, count=len(items))
     request.is_sheddable = False  # the items would be lost
-    return request.about(put_back.name, rows.enqueue_columns)
+    return request.about(name, rows.enqueue_columns)
 
 
 def claimed(lease_id: int, start_after: int, count: int) -> StoreRequest[list[Item]]:

@@ -83,7 +83,7 @@ class Enqueue(NamedTuple):
     waiter: int = 0
     """The lease with which the producer has waited; it ends. 0: none."""
     is_forced: bool = False
-    """Whether to ignore `maxsize` and the quota, as clients before 4.0 did instead of a `PutBack`."""
+    """Whether to ignore `maxsize` and the quota, as clients before 4.0 did instead of a `PUT_BACK`."""
 
 
 class Dequeue(NamedTuple):
@@ -142,14 +142,6 @@ class Release(NamedTuple):
 UNTRIED: Final = Release(is_try=False)
 EXPIRED: Final = Release(is_try=True, error=b"the claim expired: its process died, stood still or was cut off")
 REVOKED: Final = Release(is_try=True, error=b"the claim was ended from outside")
-
-
-class PutBack(NamedTuple):
-    """Undoes the acknowledgement of a `get` whose items have reached no consumer. Its result is the number added."""
-
-    name: bytes
-    claim: int
-    items: Sequence[Item]
 
 
 class PurgeMode(IntEnum):
@@ -303,8 +295,9 @@ def encode_release(lease_id: int, release: Release) -> bytes:
     return _encode(Opcode.RELEASE, lease_id, *release._replace(error=release.error[:TEXT_BYTES_MAX]))
 
 
-def encode_put_back(put_back: PutBack) -> bytes:
-    return _encode(Opcode.PUT_BACK, put_back.name, put_back.claim, *chain.from_iterable(put_back.items))
+def encode_put_back(name: bytes, claim: int, items: Iterable[Item]) -> bytes:
+    """Undoes the acknowledgement of a `get` whose items have reached no consumer. Its result is the number added."""
+    return _encode(Opcode.PUT_BACK, name, claim, *chain.from_iterable(items))
 
 
 def encode_purge(purge: Purge) -> bytes:
@@ -469,13 +462,13 @@ def decode_release(command: bytes) -> tuple[int, Release]:
             raise COMMAND_MALFORMED.of()
 
 
-def decode_put_back(command: bytes) -> PutBack:
+def decode_put_back(command: bytes) -> tuple[bytes, int, list[Item]]:
     match fields_of(command):
         case [name, int(claim), *fields] if len(fields) % len(Item._fields) == 0:
             require_count(len(fields) // len(Item._fields))
             items = list(map(Item._make, _rows(fields, len(Item._fields))))
             if all(_is_within(x.number) and _new_item([x.value, x.key, 0, x.tries, x.error]) for x in items):
-                return PutBack(decode_name(name), claim, items)
+                return decode_name(name), claim, items
     raise COMMAND_MALFORMED.of()
 
 

@@ -8,10 +8,6 @@ makes the client drop its cache (`_revalidate`, `_refresh`), and a read of a mis
 
 If the file system has been unmounted, the folder's absence must not look like an empty bucket. So with `must_exist`,
 a call that writes, lists, deletes or finds nothing also checks that the folder exists (`_check_root`).
-
-Any user can create /tmp/archives before we do, and so decide what a start restores, pickles included. So each call
-rejects a path through another user's name in a world-writable folder. The check runs here, because the driver of a
-start may be another user on another machine.
 """
 
 from __future__ import annotations
@@ -191,6 +187,7 @@ class Folder:
             raise BucketError(f"the folder {self.uri} does not exist: mount its file system, or correct the path")
 
     def _reject_squatters(self) -> None:
+        """Any user can create /tmp/archives before we do, and so decide what a start restores, pickles included."""
         if not self._any_owner and (squatted := squatted_part(Files(), self.uri)):
             raise FolderSquatted(
                 f"{squatted}, who could replace the archive at {self.uri}, and any user could have created it: give a "

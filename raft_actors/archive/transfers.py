@@ -19,8 +19,7 @@ from raft_actors.archive.location import FOLDER, parse_location
 from raft_actors.archive.real_bucket import open_cloud
 from raft_actors.common.checks import is_uri
 from raft_actors.errors import AlreadyExists, BucketError, ConfigError, StorageFailed
-from raft_actors.storage.files import Files
-from raft_actors.storage.protection import in_ray_session, with_real_parent
+from raft_actors.storage.protection import in_ray_session
 
 if TYPE_CHECKING:
     from raft_actors.archive.cloud import Cloud
@@ -74,7 +73,7 @@ def uploaded(
     `ConfigError`, as for a file in Ray's session folder, `BucketError` and `StorageFailed`.
     """
     if (file := local_path(path)) is not None:
-        if where := in_ray_session(with_real_parent(Files(), file)):  # the file replaces a link of its name
+        if where := in_ray_session(os.path.realpath(os.path.dirname(file))):  # the file replaces a link of its name
             raise ConfigError(
                 f"{path} is {where}, so nothing was written: give a bucket's URI, or an absolute path outside that "
                 "folder, such as one in your home directory"

@@ -18,7 +18,6 @@ from raft_actors.kv.protocol.queues import (
     NewItem,
     Purge,
     PurgeMode,
-    PutBack,
     Release,
     Wait,
 )
@@ -191,10 +190,10 @@ class Queue:
                 self.shared.record("duplicate key skipped", new.value)
         return len(added)
 
-    def put_back(self, command: PutBack) -> int:
+    def put_back(self, items: Sequence[tuple[int, int, bytes, bytes, bytes]]) -> int:
         """Returns how many items were added."""
         count = len(self.items)
-        for number, tries, key, _, value in command.items:
+        for number, tries, key, _, value in items:
             if any(each.number == number for each in self.items):
                 continue
             if key and any(each.key == key for each in self.unfinished):

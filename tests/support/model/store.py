@@ -200,10 +200,10 @@ class Model:
                 enqueue = queues.decode_enqueue(command)
                 return self.named(NameKind.QUEUE, enqueue.name).enqueue(enqueue)
             case Opcode.PUT_BACK:
-                put_back = queues.decode_put_back(command)
-                self._end(put_back.claim, UNTRIED)
+                name, claim_id, items = queues.decode_put_back(command)
+                self._end(claim_id, UNTRIED)
                 self._settle()
-                return self.named(NameKind.QUEUE, put_back.name).put_back(put_back)
+                return self.named(NameKind.QUEUE, name).put_back(items)
             case Opcode.AWAIT_CAPACITY:
                 asked = queues.decode_await_capacity(command)
                 return self.named(NameKind.QUEUE, asked.name).await_capacity(asked)

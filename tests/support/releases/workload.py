@@ -18,7 +18,6 @@ from raft_actors import kv
 from raft_actors.kv.protocol import queue_requests
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.protocol.conditions import Condition
-from raft_actors.kv.protocol.queues import PutBack
 
 YEAR_S = 365 * 86_400
 VALUES = {
@@ -147,8 +146,8 @@ class Workload:
         returned = store.queue(f"{prefix}returned")
         returned.put_nowait_batch(["put back", "behind it"])
         (job := _claim(returned)).ack()
-        again = PutBack(f"{prefix}returned".encode(), job.id, job._held.items)  # as after a cancelled `get`
-        store._calls.wait(queue_requests.put_back(again))
+        again = queue_requests.put_back(f"{prefix}returned".encode(), job.id, [*job._held.items])
+        store._calls.wait(again)  # as after a cancelled `get`
 
     def _waiters(self, prefix: str, name: str) -> None:
         """Two consumers wait at an empty queue and two producers at a full one. The first of each gets a

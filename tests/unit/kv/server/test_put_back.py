@@ -6,7 +6,6 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.protocol import queue_requests
-from raft_actors.kv.protocol.queues import PutBack
 from tests.support import error_cases
 
 
@@ -21,7 +20,7 @@ def claimed(store: kv.Client) -> kv.types.Claim:
 
 def put_back(store: kv.Client, job: kv.types.Claim, **changes: int) -> int:
     items = [item._replace(tries=0, **changes) for item in job._held.items]  # type: ignore[arg-type]
-    return store._calls.wait(queue_requests.put_back(PutBack(b"jobs", job.id, items)))
+    return store._calls.wait(queue_requests.put_back(b"jobs", job.id, items))
 
 
 def test_the_item_returns_once_with_its_key_although_the_queue_and_the_store_are_full(store: kv.Client) -> None:

@@ -157,7 +157,7 @@ class Traffic:
             case Opcode.PUT_BACK:
                 number = self._machine.write_count + 1 - self._rng.randrange(20)
                 item = queues.Item(number, 0, pick((b"", b"k")), b"", b"\x01x")
-                return queues.encode_put_back(queues.PutBack(name.encode(), lease_id, [item] * pick((1, 2))))
+                return queues.encode_put_back(name.encode(), lease_id, [item] * pick((1, 2)))
             case Opcode.DEQUEUE:
                 return queues.encode_dequeue(queues.Dequeue(name.encode(), pick((b"k", b"l"))))
             case Opcode.CLAIM:
