@@ -111,7 +111,7 @@ def call_table(
     is_simple = is_checked & _is_simple(ops)
     rows = list(deadline.watch(rows_of(ops.iloc[np.flatnonzero(is_checked & ~is_simple)])))
     context = deadline.watch(_context(ops, is_simple, rows))
-    other, other_keys, other_values = _other_calls(deadline.watch(iter_calls(rows, context)), len(ops))
+    other, other_keys, other_values = _other_calls(deadline.watch(iter_calls(rows, context, deadline)), len(ops))
     arrays = {name: np.concatenate([each[is_simple], other[name]]) for name, each in _simple_calls(ops)}
     deadline.check()
 
@@ -173,10 +173,11 @@ def _integers(column: pd.Series[Any], null: int) -> Array:
 
 
 def _context(ops: pd.DataFrame, is_simple: Array, rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yields the simple rows on which the calls of `rows` may depend: the deletes, and each key's last of each kind."""
+    """Yields the simple rows on which the calls of `rows` may depend: deletes, and a key's first and last of a kind."""
     if any(row["scanned"] or row["leased"] or row["expires"] for row in rows):
         simple = ops.loc[is_simple, ["op", "key", "status", "t_invoke", "t_return"]].sort_values("t_return")
         is_needed = (simple["op"] == "delete") | ~simple.duplicated(["op", "key"], keep="last")
+        is_needed |= simple["t_invoke"] == simple.groupby(["op", "key"], observed=True)["t_invoke"].transform("min")
         yield from rows_of(simple[is_needed], list(simple.columns))
 
 

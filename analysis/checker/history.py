@@ -24,10 +24,12 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, partial
-from itertools import groupby, takewhile
+from itertools import groupby
 from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raft_actors.analysis.checker.absences import needed_keys
+from raft_actors.analysis.checker.deadline import NO_DEADLINE, CheckDeadline
 from raft_actors.analysis.terminal import printable
 from raft_actors.recording.fingerprints import APPENDABLE_KINDS, Fingerprint, ValueHash, parse_fingerprint
 from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, UNKNOWN_VALUE
@@ -237,8 +239,8 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
 
     - An operation on several keys becomes one call for each key, all with the operation's `op_id` and times.
     - A scan also becomes a get that found nothing, for each key of the history that is in its range but not in its
-      result. Keys that were already gone permanently get none, or a queue's calls would be quadratic in its jobs.
-    - A `delete_prefix` becomes a delete of each key of the history that is in its range.
+      result. A `delete_prefix` becomes a delete of each key in its range. Both omit the keys that other calls show to
+      be missing then (absences.py).
     - The end of a lease and the expiry of a key have no row. Deletes of unknown outcome represent them.
     - A commit without an answer becomes an operation for each of its branches.
     - Stale reads are omitted, because they promise nothing that a history could break.
@@ -247,11 +249,13 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     return list(iter_calls(rows))
 
 
-def iter_calls(rows: Iterable[Mapping[str, Any]], context: Iterable[Mapping[str, Any]] = ()) -> Iterator[Call]:
+def iter_calls(
+    rows: Iterable[Mapping[str, Any]], context: Iterable[Mapping[str, Any]] = (), deadline: CheckDeadline = NO_DEADLINE
+) -> Iterator[Call]:
     """Like `calls_of`. `context` has further rows of the history, which yield no calls. The calls of a scan, of a
     `delete_prefix` and of an expiry depend on them."""
     checkable = [branch for row in rows if row.get("consistency") != "stale" for branch in _branches(row)]
-    keys = KeyIndex([*checkable, *context])
+    keys = KeyIndex([*checkable, *context], deadline)
     for row in checkable:
         for call in _calls(row, keys):
             yield call
@@ -270,6 +274,7 @@ class _Write(NamedTuple):
 
     version: float
     """Infinite if the outcome is unknown, and so is `returned`."""
+    invoked: int
     returned: float
     is_update: bool
     """Whether it may be an append or an add, which keeps the key's lease and expiry."""
@@ -278,8 +283,8 @@ class _Write(NamedTuple):
 class KeyIndex:
     """What the whole history says about its keys. The calls of a scan, a `delete_prefix` and an expiry depend on it."""
 
-    def __init__(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        self._rows = rows
+    def __init__(self, rows: Sequence[Mapping[str, Any]], deadline: CheckDeadline = NO_DEADLINE) -> None:
+        self._rows, self._deadline = rows, deadline
 
     @cached_property
     def names(self) -> list[str]:
@@ -312,19 +317,21 @@ class KeyIndex:
 
     @cached_property
     def _deletes(self) -> list[Mapping[str, Any]]:
-        return [row for row in self._rows if row["op"] == Op.DELETE.value and row["status"] == Outcome.OK.value]
+        return [row for row in self._rows if (row["op"], row["status"]) == ("delete", "ok") and row["key"] is not None]
+
+    def _period(self, key: str) -> tuple[float, float]:
+        writes = self.writes.get(key, ())
+        last = max((write.returned for write in writes), default=-inf)
+        return -inf if last == inf else min((write.invoked for write in writes), default=inf), last
 
     @cached_property
-    def gone_since(self) -> dict[str, int]:
-        """Maps keys to the time after which they are missing permanently: the earliest return of a delete that began
-        after all of the key's writes had returned."""
-        last_write_returned = {key: max(write.returned for write in writes) for key, writes in self.writes.items()}
-        gone: dict[str, int] = {}
-        for row in self._deletes:
-            key, returned = row["key"], row["t_return"]
-            if row["t_invoke"] > last_write_returned.get(key, -inf):
-                gone[key] = min(returned, gone.get(key, returned))
-        return gone
+    def missing(self) -> dict[int, list[str]]:
+        """By the `id` of a listing's row: the keys in its range that it did not find, and that need a call."""
+        rows = sorted([*filter(_is_listing, self._rows), *self._deletes], key=lambda row: row["t_invoke"])
+        watch, names = self._deadline.watch, self.names
+        shown = ((row["t_invoke"], row["t_return"], _covered(row, names), row.get("parts") or ()) for row in rows)
+        needed = needed_keys(names, [self._period(key) for key in watch(names)], watch(shown))
+        return dict(zip(map(id, rows), needed, strict=True))
 
     def inherited_until(self, key: str, version: int) -> int | None:
         """Returns the highest version of an updated key that may have inherited this one's expiry; None: any."""
@@ -340,7 +347,7 @@ def _writes(row: Mapping[str, Any]) -> Iterator[tuple[str, _Write]]:
     is_done = row["status"] == Outcome.OK.value
     for key, (recorded, _) in parts.items():
         version, returned = (recorded or 0, row["t_return"]) if is_done else (inf, inf)
-        yield key, _Write(version, returned, _is_update(row, key))
+        yield key, _Write(version, row["t_invoke"], returned, _is_update(row, key))
 
 
 def _is_update(row: Mapping[str, Any], key: str) -> bool:
@@ -434,7 +441,8 @@ def _calls(row: Mapping[str, Any], keys: KeyIndex) -> Iterator[Call]:
             yield from _calls_of_delete_prefix(row, keys, call)
     elif row["op"] in _SEVERAL:
         op = _SEVERAL[row["op"]]
-        parts = _missing_from_scan(row, keys) | (row.get("parts") or {})  # what a scan found overrides "missing"
+        missing = keys.missing[id(row)] if _is_listing(row) else ()
+        parts = dict.fromkeys(missing, (0, None)) | (row.get("parts") or {})
         for key, (version, fingerprint) in parts.items():
             value = _value(fingerprint)
             is_read = op is Op.GET
@@ -454,10 +462,9 @@ def _calls_of_delete_prefix(row: Mapping[str, Any], keys: KeyIndex, call: Callab
     The first step deletes all its keys. A later step keeps a key whose version is above `newest`, because that key was
     written after the first step. A key's version may be unknown, so a later step also gets deletes of unknown outcome.
     """
-    scanned, newest = row["scanned"], _number(row.get("version"))
-    is_range_known = row["status"] == Outcome.OK.value and "until" in scanned
-    is_first = is_range_known and scanned.get("start_after") is None
-    for key in _covered(scanned, keys.names, scanned.get("until")):
+    newest, is_first, covered = _number(row.get("version")), _is_listing(row), _covered(row, keys.names)
+    is_range_known = row["status"] == Outcome.OK.value and "until" in row["scanned"]
+    for key in keys.missing[id(row)] if is_first else keys.names[covered.start : covered.stop]:
         delete = partial(call, op=Op.DELETE, key=key, version_max=newest)
         if is_first or (is_range_known and newest is not None):  # a run of release 2.3 lacks `newest`
             yield delete(outcome=Outcome.OK, result=Deleted(found=None))
@@ -488,27 +495,26 @@ def _calls_of_commit(row: Mapping[str, Any], call: Callable[..., Call]) -> Itera
             yield call(op=Op.GET, key=key, result=Found(value=UNSEEN, version=conditions[key]))
 
 
-def _missing_from_scan(row: Mapping[str, Any], keys: KeyIndex) -> dict[str, list[Any]]:
-    """Returns a part that says "missing" (version 0) for each key in a scan's range; nothing for another operation.
-
-    Keys that were gone permanently when the scan began are left out.
-    """
-    scanned, found = row.get("scanned"), row.get("parts")
-    if scanned is None or found is None or "more" not in scanned:  # the row does not say what the scan covered
-        return {}
-    # If more pages follow, this page's range ends at the last key that it found.
-    covered_keys = _covered(scanned, keys.names, max(found) if scanned["more"] else None)
-    return {key: [0, None] for key in covered_keys if keys.gone_since.get(key, inf) >= row["t_invoke"]}
+def _is_listing(row: Mapping[str, Any]) -> bool:
+    """Whether the row shows a range of keys to be missing, except for its `parts`: an answered scan that says what it
+    covered, or the answered first step of a `delete_prefix`."""
+    if (scanned := row.get("scanned")) is None or row["status"] != Outcome.OK.value:
+        return False
+    if row["op"] == _DELETE_PREFIX:
+        return "until" in scanned and scanned.get("start_after") is None
+    return "more" in scanned and row.get("parts") is not None
 
 
-def _covered(scanned: Mapping[str, Any], keys: Sequence[str], last: str | None) -> Iterator[str]:
-    """Yields those of the sorted keys that are in a row's range, which ends at `last` or with its prefix."""
+def _covered(row: Mapping[str, Any], keys: Sequence[str]) -> range:
+    """Returns the indexes of the sorted keys that are that a delete or a range covers. Text sorts as its UTF-8 does."""
+    if (scanned := row.get("scanned")) is None:
+        return range(bisect_left(keys, row["key"]), bisect_right(keys, row["key"]))
     prefix, start_after = scanned["prefix"], scanned.get("start_after")
-    begin = bisect_left(keys, prefix)
+    last = max(row["parts"]) if scanned.get("more") else scanned.get("until")  # a page ends at its last key
+    begin, end = bisect_left(keys, prefix), bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])
     if start_after is not None:
         begin = max(begin, bisect_right(keys, start_after))
-    end = len(keys) if last is None else bisect_right(keys, last)  # ascending in UTF-8 is ascending as text
-    return takewhile(lambda key: key.startswith(prefix), (keys[place] for place in range(begin, end)))
+    return range(begin, end if last is None else min(end, bisect_right(keys, last)))
 
 
 def _result(op: Op, outcome: Outcome, row: Mapping[str, Any]) -> Result | None:

@@ -505,7 +505,7 @@ def _history(
         unknown = (dict.fromkeys(COLUMNS) | json.loads(details) | {"t_invoke": cut_ns} for details in kept)
         recorded = rows_after(chain(unknown, recorded), cut_ns)
     rows = list(recorded)
-    calls = list(deadline.watch(iter_calls(rows)))
+    calls = list(deadline.watch(iter_calls(rows, deadline=deadline)))
     may_expire = has_older_keys or (cut_ns is not None and run.meta.get("has_expiring_keys"))
     expiries = earlier_expiries(rows, calls, cut_ns or 0) if may_expire else ()
     return rows, [*calls, *deadline.watch(expiries)]

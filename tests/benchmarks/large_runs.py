@@ -62,6 +62,12 @@ CHECK_TARGETS: Final = {
 }
 """By run and figure: how many times better than release 2.2.0 it must be, and the aim."""
 
+JOBS: Final = 800
+JOB_RUNS: Final = {f"{JOBS} jobs, removed by {op}": op for op in ("delete", "commit", "delete_prefix")}
+"""Each job is put, listed by a scan, and removed by this operation. A transaction is recorded as a commit."""
+SCAN_TARGETS: Final = {(kind, "check, s"): (12, 12) for kind in JOB_RUNS}
+"""The same against release 3.2.0."""
+
 SMALL: Final = "small, simulated"
 LINES: Final = "large, as JSON lines"
 CLOSED: Final = "large, closed"
@@ -142,6 +148,21 @@ def run_checks(
     return {target: figures[target] for target in CHECK_TARGETS}
 
 
+def run_scans(
+    trees: Mapping[str, Path], turns: int, say: Callable[[str], None]
+) -> dict[tuple[str, str], dict[str, list[float]]]:
+    """Returns the values of `SCAN_TARGETS` by tree, one for each turn. The trees alternate."""
+    figures: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        for op in JOB_RUNS.values():
+            _in_tree(next(iter(trees.values())), "jobs", Path(folder, op), op, JOBS)
+        for turn, (kind, op), name in product(range(turns), JOB_RUNS.items(), trees):
+            say(f"turn {turn + 1} of {turns}: {name}, {kind}")
+            (path,) = Path(folder, op).iterdir()
+            figures[kind, "check, s"][name].append(_in_tree(trees[name], "check", path)["check, s"])
+    return figures
+
+
 def run_faults(
     trees: Mapping[str, Path], turns: int, say: Callable[[str], None]
 ) -> tuple[dict[tuple[str, str], dict[str, list[float]]], dict[str, bool]]:
@@ -169,7 +190,7 @@ def target_rows(
         row = {"run": kind, "figure": figure} | {name: f"{median(values):.2f}" for name, values in by_tree.items()}
         if len(by_tree) == 2:
             times = median(theirs / ours for theirs, ours in zip(*by_tree.values(), strict=True))
-            must, aim = (TARGETS | CHECK_TARGETS | FAULT_TARGETS)[kind, figure]
+            must, aim = (TARGETS | CHECK_TARGETS | SCAN_TARGETS | FAULT_TARGETS)[kind, figure]
             row |= {"times better": f"{times:.2f}", "must": f"{must:g}", "aim": f"{aim:g}"}
             row["reached"] = reached(times, must, aim)
         yield row
@@ -302,6 +323,18 @@ def measure_size(path: Path, count: int = 3_000) -> dict[str, float]:
     return {"bytes": sum(file.stat().st_size for file in path.rglob("*.parquet")) / count}
 
 
+def record_jobs(folder: Path, op: str, count: int) -> None:
+    with raft_actors.simulate(members=1, seed=1, record_dir=str(folder)) as sim:
+        store = sim.connect()
+        for number in range(count):
+            store.put(key := f"jobs/{number:06}", number)
+            store.scan("jobs/")
+            if op == "commit":
+                store.transact(lambda transaction, key=key: (transaction.get(key), transaction.delete(key)))
+            else:
+                getattr(store, op)(key)
+
+
 def record_chaos(folder: Path) -> None:
     from raft_actors.kv.cli.main import cli
 
@@ -389,6 +422,7 @@ if __name__ == "__main__":
         "load": measure_load,
         "small": measure_small,
         "size": measure_size,
+        "jobs": lambda path: record_jobs(path, rest[0], int(rest[1])),
         "chaos": record_chaos,
         "faults": lambda path: measure_faults(path, rest[0]),
         "hashes": hash_tables,
