@@ -658,11 +658,8 @@ def _new_axes(runs: Sequence[Run], height: float) -> Axes:
 @contextmanager
 def without_pyplot() -> Iterator[None]:
     """Keeps the block's new figures from pyplot, which would load a window system, and show and keep each figure."""
-    token = _IS_FOR_A_FILE.set(True)
-    try:
+    with _IS_FOR_A_FILE.set(True):
         yield
-    finally:
-        _IS_FOR_A_FILE.reset(token)
 
 
 def latency_axis(axes: Axes) -> None:

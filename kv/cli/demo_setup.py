@@ -20,7 +20,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -350,9 +350,9 @@ def seen(found: kv.types.Versioned[Any] | None) -> Found:
 def faults_of(store: kv.Client, words: Mapping[str, int], clients: Sequence[DemoClient]) -> Iterator[str]:
     """Reads all data, and describes each key whose writes are not present exactly once. Raises `OperationError`."""
     keys = list(words)
-    for first in range(0, len(keys), BATCH_KEYS):
-        found = store.get_many(keys[first : first + BATCH_KEYS], timeout_s=STALL_S)
-        for key in keys[first : first + BATCH_KEYS]:
+    for batch in batched(keys, BATCH_KEYS, strict=False):
+        found = store.get_many(batch, timeout_s=STALL_S)
+        for key in batch:
             if found.get(key) != words[key]:
                 yield f"{key}: loaded with {words[key]}, found {found.get(key, 'nothing')}"
     calls: list[Call] = []

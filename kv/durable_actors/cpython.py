@@ -380,11 +380,8 @@ def _lock_id(manager: object) -> int:
 
 
 def _exited_by(entry: object, following: object) -> object:
-    """Returns the context manager whose `__aexit__` or `__exit__` this stack entry is. Python 3.14 keeps the function
-    and its `self` as two entries."""
-    if isinstance(entry, MethodType | FunctionType) and getattr(entry, "__name__", "") in ("__aexit__", "__exit__"):
-        return getattr(entry, "__self__", following)
-    return None
+    """Returns the context manager whose `__aexit__` or `__exit__` this stack entry is: the entry that follows."""
+    return following if isinstance(entry, FunctionType) and entry.__name__ in ("__aexit__", "__exit__") else None
 
 
 # -- threads and tasks ------------------------------------------------------------------------------------------------

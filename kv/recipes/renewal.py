@@ -17,6 +17,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import batched
 from typing import Final, Protocol
 from weakref import ReferenceType, ref
 
@@ -123,8 +124,8 @@ class Renewer:
         is_due, self._is_due = self._is_due, False
         for client, leases in self._by_client().items():
             if is_due or any(lease.renew_at_s <= now_s for lease in leases):
-                for first in range(0, len(leases), CALL_KEYS_MAX):
-                    self._renew(client, leases[first : first + CALL_KEYS_MAX])
+                for some in batched(leases, CALL_KEYS_MAX, strict=False):
+                    self._renew(client, list(some))
 
     def _renew(self, client: GroupClient, leases: list[Renewable]) -> None:
         """Renews these leases with one request."""

@@ -8,6 +8,7 @@ later start sees the marker and rejects the partial archive instead of restoring
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import batched
 from random import Random
 
 from raft_actors.archive.bucket import Bucket
@@ -65,5 +66,5 @@ async def delete_archive(
 
 
 async def _delete_all(bucket: Bucket, names: Sequence[str], limits: ArchiveLimits) -> None:
-    for at in range(0, len(names), limits.deletes_max):
-        await bucket.delete(names[at : at + limits.deletes_max])
+    for batch in batched(names, limits.deletes_max, strict=False):
+        await bucket.delete(batch)

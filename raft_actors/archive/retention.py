@@ -18,6 +18,7 @@ restore point, and no later newest restore point needs an object that old.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import batched
 from math import inf
 from typing import Final
 
@@ -119,7 +120,7 @@ def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name
     others += [segment for segment in listing.segments if segment.generation <= own.generation]
     unused = [[name for name in names if name not in kept.names] for names in (manifests, others)]
     step = min(limits.deletes_max, REQUESTS_AT_ONCE)  # uploads wait for one batch
-    return [names[at : at + step] for names in unused for at in range(0, len(names), step)]
+    return [list(batch) for names in unused for batch in batched(names, step, strict=False)]
 
 
 def _essential(found: Survey, states: Sequence[ArchivedState], limits: ArchiveLimits) -> list[ArchivedState]:

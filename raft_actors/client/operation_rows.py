@@ -74,11 +74,8 @@ def due_at(time_s: float | None) -> Iterator[None]:
 @contextmanager
 def unchecked_due_at(time_s: float | None) -> Iterator[None]:
     """Like `due_at`, for a time on the clock of any runtime."""
-    token = _DUE_NS.set(None if time_s is None else round(time_s * 1e9))
-    try:
+    with _DUE_NS.set(None if time_s is None else round(time_s * 1e9)):
         yield
-    finally:
-        _DUE_NS.reset(token)
 
 
 def _overdue_ns(due_ns: int, now_ns: int) -> int:

@@ -182,11 +182,8 @@ _playing: Final[ContextVar[_Playing | None]] = ContextVar("playing", default=Non
 def playing(length_s: float) -> Iterator[list[Fault]]:
     """Marks the faults that begin in the block as played, and collects them. Other tasks' faults are not affected."""
     begun: list[Fault] = []
-    token = _playing.set(_Playing(length_s, begun))
-    try:
+    with _playing.set(_Playing(length_s, begun)):
         yield begun
-    finally:
-        _playing.reset(token)
 
 
 def played_length_s() -> float | None:

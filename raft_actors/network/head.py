@@ -166,11 +166,8 @@ def scope(head: Head, timeout_s: float | None, silence_s: float | None) -> Itera
     if silence_s is None:
         silence_s = outer.silence_s if timeout_s is None else SILENCE_S_MAX
     silence_s = min(max(silence_s, SILENCE_S_MIN), SILENCE_S_MAX)
-    token = _scope.set(_Scope(head, deadline_s, silence_s, outer.changed))
-    try:
+    with _scope.set(_Scope(head, deadline_s, silence_s, outer.changed)):
         yield
-    finally:
-        _scope.reset(token)
 
 
 def note_change() -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft_actors.recording.schema import FRAMES, FrameSchema, Row, column_fault
@@ -60,8 +61,7 @@ def lines_of(frame_name: str, rows: Sequence[Row]) -> Lines:
     """All rows that fit the schema, as the lines of a frame's file."""
     lines: list[bytes] = []
     faults: list[str] = []
-    for at in range(0, len(rows), LINE_ROWS_MAX):
-        some = rows[at : at + LINE_ROWS_MAX]
+    for some in batched(rows, LINE_ROWS_MAX, strict=False):
         try:
             lines.append(_line(frame_name, some))
         except _MALFORMED:  # find the malformed rows one by one, and keep the others

@@ -23,7 +23,7 @@ import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raft_actors.common.checks import checked
@@ -207,10 +207,8 @@ def _timeout_s(until: TimeLimit | None) -> float | UseDefault:
 def describe_actors(store: Client, actors: list[ListedActor]) -> list[DurableState]:
     """Describes the actors of `listed_actors`, with their sizes from the store and their status from Ray."""
     rows = _ask_ray(store.group, (listed.head.actor for listed in actors if listed.head))
-    states: list[DurableState] = []
-    for start in range(0, len(actors), ACTORS_AT_ONCE):
-        states += _describe(store, actors[start : start + ACTORS_AT_ONCE], rows)
-    return states
+    batches = batched(actors, ACTORS_AT_ONCE, strict=False)
+    return [state for batch in batches for state in _describe(store, list(batch), rows)]
 
 
 def running_other_releases(group: str, actors: list[ListedActor]) -> list[str]:

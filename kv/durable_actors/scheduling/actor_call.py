@@ -32,8 +32,6 @@ from raft_actors.kv.durable_actors.process.advice import RESUME, log_error, warn
 from raft_actors.kv.durable_actors.records import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.call_errors import interrupted, interrupted_stream, own_copy, undone
 from raft_actors.kv.durable_actors.scheduling.call_states import (
-    ENDED,
-    RUNNING,
     CallStage,
     CommitState,
     EarlierRuns,
@@ -210,13 +208,13 @@ class ActorCall:
         """Notes that the user's method begins. `has_record`: whether an earlier run of the call has left a record."""
         if self.stream is not None and self.method is not None:
             self.stream.is_first_run = not (has_record or self.method.may_run_again_after_items)
-        self.stage = RUNNING
+        self.stage = CallStage.RUNNING
         self.measured.enter(RUN)
 
     def close(self) -> None:
         """Notes that the call has ended. `SKIPPED`: its method never began, as for a retry that a record answers."""
         if self.stage.is_open:
-            self.stage = ENDED if self.stage.has_run else CallStage.SKIPPED
+            self.stage = CallStage.ENDED if self.stage.has_run else CallStage.SKIPPED
 
     def note_committed(self) -> None:
         """Called once for each committed checkpoint of this run, and for a committed record of an earlier run."""

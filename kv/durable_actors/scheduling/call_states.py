@@ -19,7 +19,6 @@ Any thread may read the states.
 from __future__ import annotations
 
 from enum import Enum
-from typing import Final
 
 
 class CallStage(Enum):
@@ -111,10 +110,3 @@ class EarlierRuns(Enum):
         self.exist = exist
         self.may_have_part = may_have_part
         self.have_part = have_part
-
-
-# Shortcuts for the states that are set in every call, because Python 3.11 takes 100 ns to look up a member of an enum.
-RUNNING: Final = CallStage.RUNNING
-ENDED: Final = CallStage.ENDED
-MAY_SHARE: Final = Sharing.ALLOWED
-HAS_SHARED: Final = Sharing.SHARED

@@ -29,15 +29,12 @@ def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
     `new_file`: the class of the buffer, which may limit the pickle's size (arguments.py)."""
     # The pickler asks the reducer how to pickle an object. `NotImplemented` leaves the object to the ordinary rules.
     for reducer in (_reduce_shared, _reduce_without_rules):
-        token = _SHARED.set(([], set()))
         try:
-            with new_file() as file:
+            with _SHARED.set(([], set())), new_file() as file:
                 new_pickler(file, reducer).dump(value)
                 return unpickle(file.getvalue())
         except Exception:  # the value's own methods may raise anything
             continue
-        finally:
-            _SHARED.reset(token)
     return value
 
 

@@ -199,13 +199,11 @@ def inspected(facade: object, method: Callable[[Any], Any], fallback: object) ->
 
     Ray takes the actor's `repr` after a start, and its truth value after any exception, and an error there ends the
     process. But the store may be down, and if the state could not be loaded yet, the object has no attributes."""
-    token = IS_INSPECTING.set(True)
     try:
-        return method(facade)
+        with IS_INSPECTING.set(True):
+            return method(facade)
     except Exception:  # the user's method may raise anything
         return fallback
-    finally:
-        IS_INSPECTING.reset(token)
 
 
 # -- code that runs outside any durable call ---------------------------------------------------------------------------

@@ -208,7 +208,7 @@ def _replace_descriptors(cls: type) -> None:
         is_descriptor = hasattr(type(member), "__get__")
         if is_static or not is_descriptor:
             continue
-        # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
+        # A class does not return a function for a `singledispatchmethod`.
         seen_by_ray = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
         if inspect.isfunction(seen_by_ray):
             setattr(cls, name, _as_function(member, seen_by_ray, name))

@@ -31,7 +31,7 @@ from raft_actors.kv.durable_actors.errors import ChangesLost, block_not_committe
 from raft_actors.kv.durable_actors.process.advice import log_error
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_scalars, copy_arguments
-from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
+from raft_actors.kv.durable_actors.scheduling.call_states import Sharing
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.start.crashes import CrashHistory
@@ -79,7 +79,7 @@ class WriteBehindInstance(DurableInstance):
         assert isinstance(live, WriteBehindObject)
         if call.earlier_runs.exist or not live.may_share_dirty_check(method):
             return super()._prepare_run(live, method, call, run_arguments)
-        call.sharing = MAY_SHARE  # a permission, which deferring.py reads
+        call.sharing = Sharing.ALLOWED  # a permission, which deferring.py reads
         if run_arguments is None or are_scalars(run_arguments):  # nothing that the method could change
             return run_arguments
         # Copying the arguments can cost more than the call. The copy is needed only if the call may have to run again:

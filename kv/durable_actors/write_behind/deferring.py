@@ -26,8 +26,8 @@ running call may not be at fault, so the call runs again instead of getting the 
 
     call.sharing    is_allowed    has_happened    set by
     the default     no            no
-    MAY_SHARE       yes           no              answering_early.py, if `may_share_dirty_check`
-    HAS_SHARED      yes           yes             `before_step`, if other code may have left unchecked changes
+    ALLOWED         yes           no              answering_early.py, if `may_share_dirty_check`
+    SHARED          yes           yes             `before_step`, if other code may have left unchecked changes
 
 `WriteBehindObject` extends `LiveObject` (commit/live.py), and uses these of its members:
 
@@ -58,7 +58,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.process.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
+from raft_actors.kv.durable_actors.scheduling.call_states import CallStage, Sharing
 from raft_actors.kv.durable_actors.scheduling.endings import BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
@@ -102,7 +102,7 @@ class WriteBehindObject(LiveObject):
         answering_early.py does so after a failed commit, and before the process exits."""
 
         # The calls that have answered, and are not yet in a queued checkpoint.
-        self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED)
+        self._answered_calls = ActorCall(f"the answered calls of {cls.__name__}", stage=CallStage.ENDED)
         """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
         saved, the placeholder gets the error, and not a call that happens to be running."""
         self._owes_dirty_check = False
@@ -191,7 +191,7 @@ class WriteBehindObject(LiveObject):
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
-            call.sharing = HAS_SHARED if self._owes_dirty_check or unscheduled else MAY_SHARE
+            call.sharing = Sharing.SHARED if self._owes_dirty_check or unscheduled else Sharing.ALLOWED
             self._possible_read_id = None
             self._class_containers.accept()
             return

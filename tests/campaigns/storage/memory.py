@@ -23,7 +23,7 @@ ADDRESS_SPACE_BYTES: Final = 512 * 1024 * 1024
 @contextmanager
 def tracing() -> Iterator[None]:
     """Many calls are going to be measured: tracemalloc stays on. Each of its starts leaves a kilobyte or more behind in
-    CPython (3.11), and thousands of them ran into the limit of the address space below."""
+    CPython, and thousands of them ran into the limit of the address space below."""
     tracemalloc.start()
     try:
         yield

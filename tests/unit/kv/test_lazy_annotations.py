@@ -59,6 +59,11 @@ def test_a_durable_object_runs_once_calls_and_sends_messages(store: kv.Client) -
     account.remind()
 
 
+def test_an_entity_is_deployed_and_called(store: kv.Client) -> None:
+    accounts = kv.entities(defined(ACCOUNT, "Account"), "bank")
+    assert accounts.map("pay", ["ann"], ["a"]) == [["a"]]
+
+
 def test_each_pickle_that_fails_names_the_annotation_and_a_cure_that_works(store: kv.Client) -> None:
     price, account = defined(PRICE, "Price"), defined(ACCOUNT, "Account")()
     calls = [

@@ -19,7 +19,7 @@ from __future__ import annotations
 import pickle
 import sys
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Buffer, Collection
 from functools import lru_cache
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeGuard
@@ -129,7 +129,8 @@ def extent_of(buffer: object) -> Extent:
         view = buffer
         address = buffer.ctypes.data
     else:
-        view = memoryview(buffer)  # type: ignore[arg-type]  # Python 3.11 has no type for buffers
+        assert isinstance(buffer, Buffer)
+        view = memoryview(buffer)
         address = cpython.address_of(buffer)
 
     start = address

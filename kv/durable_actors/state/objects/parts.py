@@ -104,11 +104,8 @@ def _search(values: list[Any], skipped: Collection[Any], separate_tables: Contai
     """Returns a pickler whose memo holds the parts of the values."""
     pickler = new_pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
     cpython.skip_objects(pickler, skipped)
-    token = _SEPARATE_TABLES.set(separate_tables)
-    try:
+    with _SEPARATE_TABLES.set(separate_tables):
         pickler.dump(values)
-    finally:
-        _SEPARATE_TABLES.reset(token)
     return pickler
 
 

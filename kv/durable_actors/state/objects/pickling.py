@@ -241,11 +241,10 @@ class StateCodec:
 
         start/installing.py uses this to copy attributes that hold, for example, a running thread."""
         self.not_copied = {id(obj): obj for obj in objects}
-        token = NOT_COPIED.set(self.not_copied)
         try:
-            yield
+            with NOT_COPIED.set(self.not_copied):
+                yield
         finally:
-            NOT_COPIED.reset(token)
             self.not_copied = {}
 
     def is_saved_by_name(self, value: object) -> bool:
@@ -369,16 +368,13 @@ class StateCodec:
         actor = TrialPlaceholder() if hides_actor else self.actor
         # A pickle names functions such as `load_table` (stored_names.py), which find these values in `LOAD_CONTEXT`.
         context = LoadContext(actor, table_of, is_trial, self.references.load, resolve, self.own_store)
-        token = LOAD_CONTEXT.set(context)
-        try:
+        with LOAD_CONTEXT.set(context):
             if hides_actor:
                 # `substitute_for`: an object that fails to load only because of a placeholder becomes one too.
                 with on_trial(actor):
                     outdated = load(partial(self._find_on_trial, find), substitute_for=substitute_for)
             else:
                 outdated = load(find)
-        finally:
-            LOAD_CONTEXT.reset(token)
         # `has_old_handles`: a handle of the object's own store was saved with the store's name, and should be saved
         # again without it.
         return outdated._replace(has_old_names=True) if context.has_old_handles else outdated

@@ -127,11 +127,8 @@ class _Copier:
         self._name = name
         self._file = io.BytesIO()
         self._has_own_pickling = {}
-        token = _COPIER.set(self)
-        try:
+        with _COPIER.set(self):
             new_pickler(self, _reduce, is_state=True).dump(value)  # type: ignore[arg-type]
-        finally:
-            _COPIER.reset(token)
         if not any(self._has_own_pickling.values()):
             return value
         with on_trial():
