@@ -204,7 +204,7 @@ class _ArgumentChecks:
     """The checks of one function's parameters."""
 
     def __init__(self, function: Callable[..., Any], named: dict[str, Check]) -> None:
-        parameters = inspect.signature(function).parameters
+        parameters = inspect.signature(function).parameters  # noqa: TID251 - of our own code
         assert named.keys() <= parameters.keys(), f"{function.__qualname__} lacks {named.keys() - parameters.keys()}"
         namespace = inspect.unwrap(function).__globals__
         self._by_name: dict[str, Check] = {}
@@ -317,7 +317,7 @@ def _signature_and_hints(function: Any) -> tuple[inspect.Signature, dict[str, An
     """A class that only a type checker imports stays a `ForwardRef`."""
     scope, texts = inspect.unwrap(function).__globals__, function.__annotations__.items()
     hints = {name: ForwardRef(str(text)).evaluate(globals=scope, format=Format.FORWARDREF) for name, text in texts}
-    return inspect.signature(function), hints
+    return inspect.signature(function), hints  # noqa: TID251 - of our own code
 
 
 def _matches(value: Any, hint: Any) -> bool:

@@ -11,7 +11,7 @@ from annotationlib import Format
 from functools import partial
 from typing import Final
 
-signature_of: Final = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+signature_of: Final = partial(inspect.signature, annotation_format=Format.FORWARDREF)  # noqa: TID251
 """Is `inspect.signature`, without its `NameError` for such an annotation."""
 
 

@@ -77,7 +77,7 @@ class MemberRow:
 
 def _within_timeout[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Checks a method's arguments, and makes it respect its `timeout_s` even if Ray's head node does not answer."""
-    default_s = inspect.signature(method).parameters["timeout_s"].default
+    default_s = inspect.signature(method).parameters["timeout_s"].default  # noqa: TID251 - of our own code
 
     @wraps(method)
     def bounded(*arguments: P.args, **options: P.kwargs) -> T:
