@@ -198,7 +198,8 @@ def test_a_tasks_failed_write_is_logged_when_it_returns(archived: Archived, tmp_
     assert "TypeMismatch" in path.read_text()
 
 
-@pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=SLOW), pytest.param("spawn", marks=SLOW)])
+@SLOW
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_child_of_multiprocessing_finishes_its_writes(archived: Archived, tmp_path: Path, method: str) -> None:
     source = f"""
         import multiprocessing

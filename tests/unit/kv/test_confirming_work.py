@@ -213,6 +213,12 @@ class TestAnAck:
             pass
         assert returned_jobs(store) == 1
 
+    def test_a_block_that_has_caught_an_inner_claims_failure_passes(self, sim: Any) -> None:
+        store = with_jobs(sim.connect(), 2)
+        with store.queue("jobs").claim(), pytest.raises(TypeMismatch), store.queue("jobs").claim():
+            fail(store)
+        assert returned_jobs(store) == 1
+
     def test_one_failure_refuses_every_claim_that_may_own_it(self, sim: Any) -> None:
         store = with_jobs(sim.connect(), 2)
         jobs = [store.queue("jobs").claim() for _ in range(2)]
