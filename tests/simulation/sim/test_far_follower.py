@@ -21,7 +21,10 @@ pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 
 @pytest.mark.parametrize(("one_way_ms", "burst"), [(100, 1), (250, 20)], ids=["steady", "idle between bursts"])
-def test_a_far_follower_fetches_at_most_two_snapshots(one_way_ms: int, burst: int) -> None:
+def test_a_far_follower_fetches_at_most_two_snapshots(
+    one_way_ms: int, burst: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_size, "KEPT_TARGET_BYTES_MIN", 0)  # so that the leader takes snapshots during the fetch
     assert 1 <= far_follower(1, one_way_ms, burst, seconds=6)["most"] <= 2
 
 
