@@ -57,6 +57,6 @@ class HolderWrites(Work):
             await waiter.sleep(POLL_S)
             failed = self.failures()
         for write in failed:
-            write.was_raised = True
+            write.was_reported = True
             write.unread.pop(write, None)
         return next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)

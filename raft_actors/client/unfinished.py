@@ -14,33 +14,28 @@ from typing import Final
 next_number: Final = itertools.count(1).__next__
 """Returns a number above those of all writes so far, and below those of all later ones."""
 
+type _Waiter = tuple[Callable[[], object], int]
+
 
 class Link:
     """A write in one chain."""
 
-    __slots__ = ("chain", "is_open", "number", "older", "waiters")
+    __slots__ = ("chain", "is_open", "number", "older")
+    older: Link | None
+    """All writes between that one and this one have ended."""
 
-    def __init__(self, chain: UnfinishedWrites) -> None:
+    def join(self, chain: UnfinishedWrites) -> None:
         self.chain, self.number, self.is_open = chain, next_number(), True
-        self.waiters: list[tuple[Callable[[], object], int]] = []
-        self.older: Link | None = None
-        """All writes between that one and this one have ended."""
-
-    def join(self) -> None:
-        self.older, self.chain.newest = self.chain.newest, self  # has no call, so no thread or signal comes between
+        self.older, chain.newest = chain.newest, self  # has no call, so no thread or signal handler comes between
 
     def finish(self) -> None:
         """Records the end of the write, whatever its outcome, and moves its waiters on. It may be repeated."""
-        self.is_open = False
-        self.chain.finished_count += 1
+        self.is_open, chain = False, self.chain
+        chain.finished_count += 1
         if (older := self.older) is not None and not older.is_open:
-            self.older = older = _unfinished(older)
-        while self.waiters:
-            try:
-                waiter = self.waiters.pop(0)
-            except IndexError:  # another thread has taken the last one
-                return
-            _attach(older, *waiter)
+            self.older = older = older.older and _unfinished(older)
+        if self in chain.waiters:
+            _move_on(self, chain.waiters.pop(self, []))
 
 
 class UnfinishedWrites:
@@ -49,6 +44,7 @@ class UnfinishedWrites:
     def __init__(self) -> None:
         self._links: Final[dict[object, Link]] = {}
         self.newest: Link | None = None
+        self.waiters: Final[dict[Link, list[_Waiter]]] = {}
         self.finished_count = 0
 
     def __bool__(self) -> bool:
@@ -59,11 +55,11 @@ class UnfinishedWrites:
 
     def add(self, write: object) -> None:
         if write not in self._links:
-            link = self._links[write] = Link(self)
-            link.join()
+            link = self._links[write] = Link()
+            link.join(self)
 
     def finish(self, write: object) -> None:
-        if (link := self._links.pop(write, None)) is not None:
+        if (link := self._links.pop(write, None)) is not None and hasattr(link, "older"):  # Ctrl-C may interrupt `add`
             link.finish()
 
     def then(self, callback: Callable[[], object], since: int = 0) -> None:
@@ -84,6 +80,17 @@ def _attach(newest: Link | None, callback: Callable[[], object], since: int) -> 
     if (link := _unfinished(newest, since)) is None:
         callback()
         return
-    link.waiters.append((callback, since))
+    waiters = link.chain.waiters.setdefault(link, [])
+    waiters.append((callback, since))
     if not link.is_open:  # checked second: either `finish` finds the waiter, or this finds the end
-        link.finish()
+        _move_on(link, waiters)
+        link.finish()  # drops the list
+
+
+def _move_on(ended: Link, waiters: list[_Waiter]) -> None:
+    while True:
+        try:
+            waiter = waiters.pop(0)
+        except IndexError:
+            return
+        _attach(ended.older, *waiter)
