@@ -83,7 +83,7 @@ class Diary:
 
 
 def check_diary(store: kv.Client) -> None:
-    assert store.get(ActorKeys(".entities/diaries/ann").manifest)["format"] >= BUNDLED_FORMAT
+    assert store.get(ActorKeys(".entities/diaries/ann").manifest)["format"] in (6, BUNDLED_FORMAT)  # 6: up to 3.2
     assert [message.timer for message in kv.admin.list_messages(store, ".entities/diaries/")] == ["reminder"]
     diaries = kv.entities(Diary, "diaries", hosts=1)
     assert diaries.map("write", ["ann"], ["new"]) == [(NAME, [*DIARY_LINES, "new"])]
