@@ -23,10 +23,11 @@ from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
 from raft_actors.kv.client import Client, _rebuild
+from raft_actors.kv.cpython import count_position, cycle_parts
 from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
 from raft_actors.kv.discovery import connect_again
 from raft_actors.kv.errors import BATCH_TOO_LARGE, AnswerMalformed, PickleForbidden, SizeLimitExceeded
-from raft_actors.kv.pickling.bytecode import has_loaded_foreign_code, is_foreign
+from raft_actors.kv.pickling.bytecode import has_loaded_foreign_code, is_foreign, vocabulary
 from raft_actors.kv.pickling.classes import is_importable
 from raft_actors.kv.pickling.classes import library as cloudpickle_in_use
 from raft_actors.kv.pickling.library_types import Rejected, reject_mapped_array
@@ -129,6 +130,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "Outdated",  # whether a loaded state should be written again
     "is_foreign",  # whether another version of Python has stored a function
     "has_loaded_foreign_code",  # or else a start need not look for such functions
+    "vocabulary",  # tells such a function from another one
     "is_importable",  # whether a class is pickled by its name
     "cloudpickle_in_use",  # an actor's class must keep the ids that Ray has given it
     "checked_rules",  # checks `kv.durable(types=...)`
@@ -137,6 +139,8 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "PICKLE_METHODS",  # whether a class pickles itself
     "attributes_of",  # all attributes, whether a pickle has them or not
     "reject_mapped_array",  # an array in a file is no state
+    "count_position",  # fingerprints an `itertools.count`
+    "cycle_parts",  # fingerprints an `itertools.cycle`
     "memory_of",  # fingerprints a tensor
     "references_of",  # finds the frames that share a block
     # Stored pickles name these functions, so they cannot move here. They rebuild objects that share memory.

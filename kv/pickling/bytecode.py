@@ -17,6 +17,7 @@ from functools import lru_cache
 from importlib.util import MAGIC_NUMBER
 from typing import Any, Final, NoReturn
 
+from raft_actors.kv import cpython
 from raft_actors.kv.errors import PythonMismatch
 from raft_actors.kv.pickling.classes import library
 
@@ -93,6 +94,17 @@ def _foreign_in(code: types.CodeType) -> tuple[Any, ...] | None:
 def is_foreign(function: object) -> bool:
     """Whether the object is a function whose code is a stub."""
     return type(function) is types.FunctionType and _foreign_in(function.__code__) is not None
+
+
+def vocabulary(code: types.CodeType) -> set[str]:
+    """Returns the names and constants that the code uses. One source gives the same ones on most versions of Python."""
+    if (foreign := _foreign_in(code)) is not None:
+        _magic, *parts = foreign
+        names, constants = parts[_NAMES], parts[_CONSTANTS]
+    else:
+        names, constants = code.co_names, cpython.constants_of(code)
+    found = [vocabulary(each) if type(each) is types.CodeType else {repr(each)} for each in constants]
+    return {*names, *code.co_freevars}.union(*found) - {"None"}  # older code has None even if it does not use it
 
 
 def has_loaded_foreign_code() -> bool:

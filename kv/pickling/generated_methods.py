@@ -32,6 +32,8 @@ def regenerate(cls: Any) -> None:
         twin = _named_tuple_like(cls)
     else:
         return
+    if not is_foreign(getattr(cls, "__replace__", None)):  # `copy.replace` calls it, and is new in Python 3.13
+        cls.__replace__ = vars(twin)["__replace__"]
     for name in vars(twin).keys() & stale:
         method = vars(twin)[name]
         if type(method) is FunctionType:

@@ -21,24 +21,30 @@ Fingerprints are stored, so the result for a value must never change. A fingerpr
 Compare fingerprints with `differ`, because an earlier release may have stored other digits for an equal value. `differ`
 reports no difference between "+" and no suffix. Nor does it between "@" and any other form, because releases up to 2.1
 hashed the store's name too.
+
+Some values, such as a path, have given other digits on each version of Python. Such a value gets one fingerprint for
+each *dialect*, joined by commas, and two values differ only if they have none in common.
 """
 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import marshal
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from datetime import UTC, datetime
 from decimal import MAX_PREC, Context, Decimal
+from enum import Enum, auto
 from functools import lru_cache
+from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
-from raft_actors.kv.durable_actors.store import memory_of, options_of
+from raft_actors.kv.durable_actors.store import count_position, cycle_parts, memory_of, options_of
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 
 OBJECTS_MAX: Final = 50_000
@@ -48,22 +54,33 @@ DIGITS: Final = 32
 
 
 def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
-    """Returns 32 hex digits and a suffix, or "" if the value has a cycle or too many parts, or cannot be read. Equal
-    values of equal types have equal fingerprints. `own_store`: its handles are hashed without its name."""
+    """Returns the fingerprint, or "" if the value has a cycle or too many parts, or cannot be read. The fingerprints of
+    equal values of equal types do not `differ`. `own_store`: its handles are hashed without its name."""
     try:
-        walk = _Walk(own_store)
-        digest = _digest(value, walk, outer=())
-        if walk.has_own_handle:
-            return digest.hex() + "@"
-        return digest.hex() + ("+" if walk.has_normal_form else "=")
+        first = _hash(value, walk := _Walk(own_store, _Dialect.PYTHON_3_12))
+        others = [_hash(value, _Walk(own_store, each)) for each in _Dialect if each in walk.other_dialects]
+        return ",".join(dict.fromkeys([first, *others]))
     except Exception:  # `_TooLarge`, or whatever a library raises, as for a tensor without data
         return ""
+
+
+def _hash(value: Any, walk: _Walk) -> str:
+    digest = _digest(value, walk, outer=())
+    if walk.has_own_handle:
+        return digest.hex() + "@"
+    return digest.hex() + ("+" if walk.has_normal_form else "=")
 
 
 def differ(first: str | None, second: str | None) -> bool:
     """Whether two fingerprints prove that their values differ. None and "" stand for an unknown value, and prove
     nothing."""
-    if not (first and second) or first.endswith("@") != second.endswith("@"):
+    if not (first and second):
+        return False
+    return all(itertools.starmap(_hashes_differ, itertools.product(first.split(","), second.split(","))))
+
+
+def _hashes_differ(first: str, second: str) -> bool:
+    if first.endswith("@") != second.endswith("@"):
         return False
     # The suffixes "" and "+" are those of release 1.1.0 and of a normalized value, whose digits are not comparable.
     suffixes = {first[DIGITS:], second[DIGITS:]}
@@ -72,11 +89,25 @@ def differ(first: str | None, second: str | None) -> bool:
     return first[:DIGITS] != second[:DIGITS]
 
 
+class _Dialect(Enum):
+    """How a version of Python describes the values of its standard library."""
+
+    PYTHON_3_11 = auto()
+    """Is like 3.12, but has no class `builtin_method`, whose instance the pickle of a `ZoneInfo` holds."""
+    PYTHON_3_12 = auto()
+    """Pickles a path by its parts, so that equal paths have equal digits."""
+    PYTHON_3_13 = auto()
+    """Pickles a path as it was spelled, so that `Path("a/b")` differs from `Path("a") / "b"`. So does 3.14."""
+
+
 @dataclass
 class _Walk:
-    """The state of one call of `fingerprint`."""
+    """The state of one pass over a value."""
 
     own_store: OwnStore | None
+    dialect: _Dialect
+    other_dialects: set[_Dialect] = field(default_factory=set)
+    """The dialects that give the value other digits."""
     objects_left: int = OBJECTS_MAX
     has_normal_form: bool = False
     has_own_handle: bool = False
@@ -107,6 +138,9 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         content = repr(value).encode()
     elif isinstance(value, type | FunctionType | BuiltinFunctionType):
         content = value.__name__.encode()
+        if cls is not BuiltinFunctionType and issubclass(cls, BuiltinFunctionType):
+            walk.other_dialects.add(_Dialect.PYTHON_3_11)
+            cls = BuiltinFunctionType if walk.dialect is _Dialect.PYTHON_3_11 else cls
     elif isinstance(value, set | frozenset):
         content = b"".join(sorted([_digest(item, walk, outer) for item in value]))
     elif cls in (list, tuple) and len(value) > FLAT_LENGTH_MIN and SCALARS.issuperset(map(type, value)):
@@ -121,7 +155,7 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         walk.has_normal_form = True
         return _digest(form_of(value), walk, outer)
     else:
-        parts = value if cls in (list, tuple) else _parts(value)
+        parts = value if cls in (list, tuple) else _parts(value, walk)
         content = b"".join([_digest(part, walk, outer) for part in parts])
     return hashlib.sha256(cls.__name__.encode() + b" " + content).digest()[:16]
 
@@ -138,8 +172,8 @@ def _normal_spelling(value: Decimal | datetime, walk: _Walk) -> Decimal | dateti
 def _normal_form(cls: type) -> Callable[[Any], Any] | None:
     """Returns the function that normalizes a value of this class, or None if the class needs none. A class needs one if
     two equal values can have different pickles."""
-    if is_dataclass(cls) and not all(field.compare for field in fields(cls)):
-        compared = [field.name for field in fields(cls) if field.compare]
+    if is_dataclass(cls) and not all(each.compare for each in fields(cls)):
+        compared = [each.name for each in fields(cls) if each.compare]
         return lambda value: (cls.__name__, [getattr(value, name, None) for name in compared])
     for names, content_of in _NORMAL_FORMS:
         # `imported` returns the named classes of those libraries that the process has imported already.
@@ -203,8 +237,18 @@ _NORMAL_FORMS: Final[list[tuple[str, Callable[[Any], Any]]]] = [
 string of names enters the fingerprint, so it must never be edited."""
 
 
-def _parts(value: Any) -> list[Any]:
+def _parts(value: Any, walk: _Walk) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
+    cls = type(value)
+    if cls is itertools.count:  # as Python pickled these two up to 3.13
+        number, step = count_position(value)
+        return [cls, (number,) if type(number) is type(step) is int and step == 1 else (number, step)]
+    if cls is itertools.cycle:
+        source, seen = cycle_parts(value)
+        return [cls, (source,), (seen, False)]
+    if cls.__reduce__ is PurePath.__reduce__ and walk.dialect is not _Dialect.PYTHON_3_13:
+        walk.other_dialects.add(_Dialect.PYTHON_3_13)
+        return [cls, value.parts]
     # An `ObjectRef`, an actor's handle and a thread count only by their type too.
     if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # these differ in each process
         return []

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.store import unreserved
+from raft_actors.kv.pickling import bytecode
 from tests.support.releases import with_code
 
 WRITERS = ["3.2.0-python3.11", "3.2.0-python3.13", "3.2.0-python3.14"]
@@ -101,3 +106,74 @@ def test_a_count_and_a_cycle_survive_restarts_without_a_warning(store: kv.Client
     taken = [turns.take() for _ in range(4)] + [Turns().take() for _ in range(3)]
     assert taken == list(zip(range(1, 8), "abababa", strict=True))
     assert [each for each in caplog.messages if "continues from the saved state" not in each] == []
+
+
+def test_only_a_factory_like_that_of_init_is_replaced(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    @kv.durable(key="it")
+    class Limits:
+        def __init__(self) -> None:
+            self.seen = [1]
+            self.sizes = defaultdict(lambda seen=self.seen: len(seen))
+            self.days = deque([defaultdict(lambda: 7)])
+            self.same, self.other = defaultdict(lambda: 3), defaultdict(lambda: 1)
+            self.given, self.plain = defaultdict(lambda: 1), defaultdict(int)
+
+        def change(self, limit: int) -> None:
+            self.seen.append(2)
+            self.same, self.other = defaultdict(lambda: 3), defaultdict(lambda: 2)
+            self.given, self.plain = defaultdict(lambda: limit), defaultdict(lambda: 2)
+
+        def default_of(self, name: str) -> Any:
+            return self.days[0]["a"] if name == "days" else getattr(self, name)["a"]
+
+    Limits().change(5)
+    monkeypatch.setattr(bytecode, "MAGIC_NUMBER", b"\xff\xff\r\n")
+    assert [Limits().default_of(name) for name in ("sizes", "days", "same")] == [2, 7, 3]
+    for name in ("other", "given", "plain"):
+        with pytest.raises(kv.errors.ValueUnreadable, match="another version of Python"):
+            Limits().default_of(name)
+
+
+@pytest.mark.parametrize("writer", WRITERS[:2])
+def test_a_factory_has_the_same_vocabulary_on_each_python(writer: str) -> None:
+    values = with_code.stored(writer)["values"]
+    assert bytecode.vocabulary(kv.decode(values["defaultdict"]).default_factory.__code__) == {"0"}
+    assert bytecode.vocabulary(kv.decode(values["closure"]).__code__) == bytecode.vocabulary(
+        with_code.scaled(1).__code__
+    )
+
+
+@pytest.mark.parametrize(
+    ("value", "other", "stored"),
+    [
+        (Path("/data/a") / "b", Path("/data/a"), "d86123f7f5fecafb24cff9169bb318c7="),  # Python 3.11
+        (Path("/data/a") / "b", "/data/a/b", "2a515d45177fb0a483388aafe55dd1de="),  # 3.13 and 3.14
+        ([Path("a/b"), ZoneInfo("UTC")], [Path("a/c"), ZoneInfo("UTC")], "4559ea388b20cad0b9c20a1d27729030="),
+        ([Path("a/b"), ZoneInfo("UTC")], [Path("a/b"), ZoneInfo("Asia/Tokyo")], "a13345273d730b52a8424b94ba0c7308="),
+        (itertools.count(1), itertools.count(2), "cced6bbd827c2193220a4d74bcf86d15="),
+        (itertools.count(1, 2), itertools.count(1), "6a88cd731ad39c71d4388fa8d4bd77a6="),
+        (itertools.cycle([1, 2]), itertools.cycle([1]), "96d2e775f39a0a3e862556189ac26068="),
+    ],
+)
+def test_the_fingerprints_that_release_3_2_has_stored_still_identify_a_value(
+    value: Any, other: Any, stored: str
+) -> None:
+    assert not differ(stored, fingerprint(value))
+    assert differ(stored, fingerprint(other))
+    assert differ(fingerprint(value), fingerprint(other))
+
+
+def test_the_spelling_of_a_path_rejects_neither_a_start_nor_a_repeat(store: kv.Client) -> None:
+    @kv.durable
+    class Files:
+        def __init__(self, root: Path) -> None:
+            self.root, self.count = root, 0
+
+        @kv.once(by="request")
+        def add(self, request: str, path: Path) -> int:
+            self.count += 1
+            return self.count
+
+    assert Files(Path("/data/a")).add("1", Path("b/c")) == Files(Path("/data") / "a").add("1", Path("b", "c")) == 1
+    with pytest.raises(kv.errors.InvalidArgument):
+        Files(Path("/data/a")).add("1", Path("b/d"))

@@ -86,6 +86,13 @@ def test_named_tuples_and_enums_work_without_their_classes(writer: str) -> None:
     assert (repr(state), again(state)) == ("<State.DONE: 1>", state)
 
 
+@pytest.mark.parametrize("writer", ALL)
+def test_copy_replace_works_without_the_class(writer: str) -> None:
+    assert copy.replace(read(writer, "named tuple"), x=5) == (5, 2)
+    assert copy.replace(read(writer, "plain named tuple"), left=5) == (5, 2)
+    assert repr(copy.replace(read(writer, "dataclass"), name="b")) == "Job(name='b', tries=2)"
+
+
 @pytest.mark.parametrize("writer", OLDER)
 def test_foreign_code_raises_the_cause_and_the_cure(writer: str) -> None:
     counts = read(writer, "defaultdict")
