@@ -15,6 +15,7 @@ import mmap
 import operator
 import pickle
 import sys
+from annotationlib import Format, ForwardRef
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -43,6 +44,18 @@ class Rejected(Exception):
         """`advice`: what a durable actor's error recommends instead of `transient=`."""
         super().__init__(reason)
         self.advice = advice
+
+
+# -- annotations ------------------------------------------------------------------------------------------------------
+
+
+def reduce_forward_reference(reference: Any) -> Any:
+    """Keeps only the text of an annotation that was not defined yet, as a dataclass's field `next: Node` is inside
+    `Node`. Its own pickle would hold every global variable of the script."""
+    if reference.__globals__ is None:  # an annotation in quotes
+        return NotImplemented
+    make = partial(ForwardRef, module=reference.__forward_module__, is_class=reference.__forward_is_class__)
+    return make, (reference.evaluate(format=Format.STRING),)
 
 
 # -- ctypes and NumPy -------------------------------------------------------------------------------------------------

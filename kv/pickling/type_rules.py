@@ -51,6 +51,7 @@ ROWS: Final = [
     Row("collections", "OrderedDict defaultdict deque", container_rule),
     Row("builtins", "dict list set", container_rule),
     Row("builtins", "int float complex str bytes bytearray tuple frozenset", value_rule),
+    Row("annotationlib", "ForwardRef", _always(library_types.reduce_forward_reference)),
     Row("datetime", "datetime date time timedelta", value_rule),
     Row("decimal", "Decimal", value_rule),
     Row("fractions", "Fraction", value_rule),

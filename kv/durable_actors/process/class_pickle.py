@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import io
+from annotationlib import ForwardRef
 from types import FunctionType
 from typing import Any, Final
 
@@ -34,6 +35,13 @@ def pickled_class(cls: type) -> bytes:
     if isinstance(data, Exception):
         if advice := annotation_advice(data):
             raise ConfigError(f"{cls.__name__} cannot be pickled: {advice}") from data
+        for obj in reached.values():
+            if type(obj) is ForwardRef and isinstance(_dumps(obj, {}), Exception):
+                raise ConfigError(
+                    f"{cls.__name__} cannot be pickled, because Ray sends all global variables with the annotation "
+                    f"{obj.__forward_arg__}, which was not defined yet: begin that annotation's file with "
+                    "`from __future__ import annotations`"
+                ) from data
         name = _unpicklable_global(reached)
         what = "an object" if name is None else f"the global {name!r}"
         raise ConfigError(f"{cls.__name__} uses {what}, which cannot be pickled ({data!s:.200}): {_CURE}") from data

@@ -5,6 +5,7 @@ Each program is compiled from text, because this file's own `from __future__ imp
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.process.class_pickle import pickled_class
+from raft_actors.kv.pickling import classes
 
 ACCOUNT = """
 @kv.durable
@@ -38,6 +40,16 @@ class Price:
     amount: Undefined
 
     def apply(self, index: Undefined, command): ...
+"""
+NODE = """
+import dataclasses, threading
+
+UNRELATED = threading.Lock()
+
+@dataclasses.dataclass
+class Node:
+    next: Node | None = None
+    children: list[Node] = ()
 """
 ADVICE = "define Undefined, which an annotation names, at run time too, or begin that annotation's file with `from __f"
 
@@ -79,3 +91,21 @@ def test_each_pickle_that_fails_names_the_annotation_and_a_cure_that_works(store
         price = defined(cure + PRICE, "Price")
         store.put("price", price(1))
         assert store.get("price") == price(1)
+
+
+def test_a_dataclass_that_names_itself_is_stored_without_the_globals(store: kv.Client, monkeypatch) -> None:
+    node = defined(NODE, "Node")
+    defined(ACCOUNT, "Account")().keep(node(node()))
+    store.put("node", node(node()))
+    assert store.get("node") == node(node())
+    for name in ("_with_tracker_id", "_search"):  # as in a reader without the class
+        monkeypatch.setattr(classes, name, lambda _: None)
+    loaded = store.get("node")
+    assert type(loaded) is not node
+    assert dataclasses.asdict(loaded) == dataclasses.asdict(node(node()))
+
+
+def test_a_class_that_ray_would_send_with_the_globals_gets_a_cure_that_works() -> None:
+    with pytest.raises(kv.errors.RaftActorsError, match=r"the annotation Node.*from __future__ import annotations"):
+        pickled_class(defined(NODE, "Node"))
+    assert pickled_class(defined("from __future__ import annotations" + NODE, "Node"))
