@@ -239,7 +239,7 @@ string of names enters the fingerprint, so it must never be edited."""
 
 def _parts(value: Any, walk: _Walk) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
-    cls = type(value)
+    cls: Any = type(value)
     if cls is itertools.count:  # as Python pickled these two up to 3.13
         number, step = count_position(value)
         return [cls, (number,) if type(number) is type(step) is int and step == 1 else (number, step)]
