@@ -23,7 +23,6 @@ from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.common.clock import TimeLimit
 from raft_actors.kv.calls import Late, LoopWaiter, ThreadWaiter, Waiter, discard_coroutine, run, would_stall_loop
 from raft_actors.kv.client import Client, _rebuild
-from raft_actors.kv.cpython import count_position, cycle_parts
 from raft_actors.kv.discovery import TIMEOUT_S as DEFAULT_TIMEOUT_S
 from raft_actors.kv.discovery import connect_again
 from raft_actors.kv.errors import BATCH_TOO_LARGE, AnswerMalformed, PickleForbidden, SizeLimitExceeded
@@ -47,7 +46,7 @@ from raft_actors.kv.pickling.subclasses import PICKLE_METHODS, attributes_of
 from raft_actors.kv.pickling.type_rules import checked_rules, is_compared, reducers_of
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX, ConditionKind, Scanned
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, Versioned
+from raft_actors.kv.protocol.encoded import INT64_MAX, Encoded, Versioned
 from raft_actors.kv.protocol.requests import DELAY, key_ttl_ms
 from raft_actors.kv.protocol.results import Committed
 from raft_actors.kv.protocol.values import decode_listed, decode_unchecked
@@ -115,8 +114,7 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "encode_value",  # a plain attribute is stored as the store's own value
     "decode_unchecked",  # and is read as one
     "decode_listed",  # a value that cannot be opened hides no other
-    "INT64_MIN",  # the store's own values include the ints from here
-    "INT64_MAX",  # to here
+    "INT64_MAX",  # the largest int among the store's own values
     "PickleForbidden",  # what a load without `allow_pickle` raises
     # Pickles. A state follows the same rules for classes and libraries as a stored value.
     "new_pickler",  # writes by those rules
@@ -139,8 +137,6 @@ __all__ = [  # noqa: RUF022 - grouped by purpose, each name with its reason
     "PICKLE_METHODS",  # whether a class pickles itself
     "attributes_of",  # all attributes, whether a pickle has them or not
     "reject_mapped_array",  # an array in a file is no state
-    "count_position",  # fingerprints an `itertools.count`
-    "cycle_parts",  # fingerprints an `itertools.cycle`
     "memory_of",  # fingerprints a tensor
     "references_of",  # finds the frames that share a block
     # Stored pickles name these functions, so they cannot move here. They rebuild objects that share memory.

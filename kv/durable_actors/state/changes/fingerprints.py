@@ -44,7 +44,7 @@ from typing import Any, Final, cast
 
 from raft_actors.kv import Client
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
-from raft_actors.kv.durable_actors.store import count_position, cycle_parts, memory_of, options_of
+from raft_actors.kv.durable_actors.store import memory_of, options_of, reduce_by_rule
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 
 OBJECTS_MAX: Final = 50_000
@@ -241,10 +241,10 @@ def _parts(value: Any, walk: _Walk) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
     cls: Any = type(value)
     if cls is itertools.count:  # as Python pickled these two up to 3.13
-        number, step = count_position(value)
+        _, (number, step) = reduce_by_rule(value, is_state=False)
         return [cls, (number,) if type(number) is type(step) is int and step == 1 else (number, step)]
     if cls is itertools.cycle:
-        source, seen = cycle_parts(value)
+        _, (source, seen) = reduce_by_rule(value, is_state=False)
         return [cls, (source,), (seen, False)]
     if cls.__reduce__ is PurePath.__reduce__ and walk.dialect is not _Dialect.PYTHON_3_13:
         walk.other_dialects.add(_Dialect.PYTHON_3_13)

@@ -57,7 +57,6 @@ from raft_actors.kv.durable_actors.state.warnings.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.warnings.removed_attributes import warn_of_removed
 from raft_actors.kv.durable_actors.store import (
     INT64_MAX,
-    INT64_MIN,
     Finder,
     Outdated,
     Rejected,
@@ -410,5 +409,5 @@ def _needs_no_pickle(value: object) -> bool:
     if type(value) is str:
         return value.isascii()
     if type(value) is int:
-        return INT64_MIN <= value <= INT64_MAX
+        return -INT64_MAX - 1 <= value <= INT64_MAX
     return type(value) in SCALARS
