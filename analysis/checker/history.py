@@ -506,7 +506,7 @@ def _is_listing(row: Mapping[str, Any]) -> bool:
 
 
 def _covered(row: Mapping[str, Any], keys: Sequence[str]) -> range:
-    """Returns the indexes of the sorted keys that are that a delete or a range covers. Text sorts as its UTF-8 does."""
+    """Returns the indexes of the sorted keys that a delete or a range covers. Text sorts as its UTF-8 does."""
     if (scanned := row.get("scanned")) is None:
         return range(bisect_left(keys, row["key"]), bisect_right(keys, row["key"]))
     prefix, start_after = scanned["prefix"], scanned.get("start_after")

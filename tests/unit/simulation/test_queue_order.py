@@ -89,3 +89,39 @@ def test_a_consumer_with_timeouts_gets_every_job_before_the_end_mark() -> None:
 
         sim.gather(produce(), consume())
     assert got == [*range(40), None]
+
+
+@pytest.mark.parametrize("slack", [1.1, 1.6])
+@pytest.mark.parametrize("call", ["get", "get_nowait_batch"])
+def test_one_cancellation_does_not_starve_a_consumer_with_a_tight_timeout(call: str, slack: float) -> None:
+    """The timeout is long enough for a call, but not for the return of the last call's item too."""
+    with simulate(seed=0) as sim:
+        jobs, got = sim.connect().aio.queue("jobs"), list[Any]()
+        sim.faults.delay((10, 10))
+
+        async def consume() -> None:
+            await jobs.put_nowait_batch(list(range(30)))
+            began_s = sim.now_s
+            await TAKES[call](jobs)
+            took_s = sim.now_s - began_s
+            for share in (0.7, *[slack] * 8):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(share * took_s):
+                        got.append(await TAKES[call](jobs))
+
+        sim.gather(consume())
+    assert len(got) >= 5
+    assert got == sorted(got)
+
+
+def test_a_cancellation_delays_only_one_of_the_concurrent_calls() -> None:
+    with simulate(seed=0) as sim:
+        jobs = sim.connect().aio.queue("jobs")
+        sim.faults.delay((10, 10))
+
+        async def consume() -> None:
+            await jobs.put_nowait_batch([0, 1, 2])
+            assert await is_interrupted(jobs, TAKES["get"], 0.06)
+            assert await asyncio.gather(jobs.get(), jobs.get()) == [0, 1]
+
+        sim.gather(consume())
