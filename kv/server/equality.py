@@ -18,6 +18,7 @@ type must stay unequal here.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import compress, islice
 from operator import ne
 from typing import Any, Final
@@ -28,7 +29,7 @@ from raft_actors.config import MIB
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import COMPARISON_TOO_LARGE, OperationRejected, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
-from raft_actors.kv.protocol.values import decode_unchecked, encode
+from raft_actors.kv.protocol.values import SHORT_LIST_MAX, decode_unchecked, encode
 from raft_actors.protocol.codec import require_whole
 
 _DECODED_KINDS: Final = frozenset({ValueKind.OTHER, ValueKind.LIST})
@@ -82,10 +83,18 @@ def _search(one: Any, other: Any) -> Iterator[bool]:
 def _outline(body: bytes) -> tuple[Any, ...]:
     """Decodes a row of msgpack values without a step of Python for each. A list becomes a tuple, and a tuple stays
     bytes: an empty dict's `get` returns its second argument, the extension's data."""
+
+    def decode(length_max: int) -> tuple[Any, ...]:
+        unpacker = msgpack.Unpacker(
+            max_buffer_size=len(body), max_array_len=length_max, use_list=False, ext_hook={}.get
+        )
+        unpacker.feed(body)
+        return tuple(unpacker)
+
+    with suppress(ValueError):  # short lists cannot claim much memory, and `require_whole` is slow on a long row
+        return decode(SHORT_LIST_MAX)
     require_whole(body)
-    unpacker = msgpack.Unpacker(max_buffer_size=len(body), use_list=False, ext_hook={}.get)
-    unpacker.feed(body)
-    return tuple(unpacker)
+    return decode(len(body))
 
 
 def _is_canonical(data: bytes, decoded: Any) -> bool:
