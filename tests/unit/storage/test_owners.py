@@ -19,7 +19,7 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.cluster.caller.arguments import build_options
 from raft_actors.cluster.recording.record_dir import make_run_directory
 from raft_actors.config import RaftConfig
-from raft_actors.errors import ArchiveRejected, ConfigError, StorageError
+from raft_actors.errors import ArchiveRejected, BackupError, ConfigError, StorageError
 from raft_actors.recording.writer import new_run_directory
 from raft_actors.simulation.simulation import simulate
 from raft_actors.storage.custom import LabelledStorage
@@ -255,3 +255,14 @@ def test_an_archives_name_that_is_taken_just_before_we_create_it_is_rejected(
     with pytest.raises(ConfigError, match=f"belongs to user {NOBODY}"):
         USES["archive"](shared / "data")
     assert [*shared.glob("data/*")] == []
+
+
+@pytest.mark.parametrize("name", ["prod.backup", "data/prod.backup"])
+def test_a_strangers_backup_in_a_shared_folder_is_not_restored(shared: Path, volume: Path, name: str) -> None:
+    as_other_user(f"mkdir data && touch {name}", shared)
+    for path in (shared / name, f"file://{shared / name}"):
+        with pytest.raises(ConfigError, match=f"belongs to user {NOBODY}.*restore the copy"):
+            kv.admin.restore_snapshot(path, GROUP)
+    for folder in (shared.parent / "ours", volume):  # the advice, and a team's folder
+        with pytest.raises(BackupError):  # the file is read, and found empty
+            kv.admin.restore_snapshot(shutil.copy(shared / name, folder), GROUP)
