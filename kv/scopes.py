@@ -67,14 +67,14 @@ class LockScope(LeaseToken):
     def _require_alive(self) -> None:
         """Leaves an overdue lock to the store's judgement: the lock may have outlasted an outage."""
         if not self.held.should_renew():
-            raise self._lost()
+            raise self.lost()
 
     def _not_held(self) -> LeaseEnded:
         """Returns the class that a block's end raises too, so that one `except LeaseEnded` covers the block."""
         self.held.mark_rejected()
-        return self._lost()
+        return self.lost()
 
-    def _lost(self) -> LeaseEnded:
+    def lost(self) -> LeaseEnded:
         origin, end = ("the enclosing block", "leave the block") if self.is_block else ("acquire()", "release it")
         error: LeaseEnded = self.held.ended_error(
             f"the lock {self.held.name!r} of {origin}, under which this call or its task began, is no longer held, so "

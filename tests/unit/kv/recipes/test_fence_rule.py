@@ -588,6 +588,18 @@ class TestALockInsideATransaction:
             siblings_permit.release()
         assert store.get("k") == 1
 
+    def test_a_lost_one_rejects_the_commit_although_it_was_released(self, store: kv.Client) -> None:
+        permit = store.lock("x").acquire()
+
+        def stale(t: Any) -> None:
+            t.put("k", "stale")
+            revoke(store, permit)
+            permit.release()
+
+        with pytest.raises(kv.LeaseEnded, match="nothing was written"):
+            store.transact(stale)
+        assert "k" not in store
+
 
 # -- nested blocks ----------------------------------------------------------------------------------------------------
 
