@@ -48,15 +48,18 @@ class HolderWrites(Work):
     async def take_failure(self, waiter: Waiter, timeout_s: float | UseDefault | None) -> Exception | None:
         """Returns the error of this work's first write that has failed unread. `close` will not report it again.
 
-        A callback reads its future, so this first waits for those of the failed writes, for at most `LEAVING_S`.
+        A callback reads its future, so this first waits for those of the failed writes, for at most `LEAVING_S`. A
+        callback cannot wait for those that are queued behind it, and leaves their writes to them.
         """
         if not (failed := self.failures()):
             return None
+        if this_thread.is_in_callback:
+            own = getattr(this_thread.future, "write", None)
+            failed = [write for write in failed if write is own or not write.has_callback]
         deadline = waiter.calls.deadline(min(LEAVING_S, waiter.calls.resolve_s(timeout_s)))
         while any(write.has_callback for write in failed) and not (deadline.has_passed or this_thread.is_in_callback):
             await waiter.sleep(POLL_S)
             failed = self.failures()
         for write in failed:
-            write.was_reported = True
-            write.unread.pop(write, None)
+            write.mark_reported(is_raised=True)
         return next((copy.copy(failure) for write in failed if (failure := write.failure) is not None), None)

@@ -26,8 +26,9 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.client import submitted
 from raft_actors.client.unfinished import UnfinishedWrites, next_number
-from raft_actors.kv import testing
+from raft_actors.kv import stand_ins, testing
 from raft_actors.kv.errors import TypeMismatch
+from tests.support.kv.waiters import LONG_S, until
 
 type Body = Callable[[], Awaitable[object]]
 
@@ -46,6 +47,12 @@ def with_jobs(store: kv.Client, count: int = 1) -> kv.Client:
 
 def fail(store: kv.Client, **options: Any) -> Future[int]:
     return store.submit_append("number", [1], **options)
+
+
+def answers_held_back() -> Any:
+    """Returns a context manager during which the store in memory answers no submitted call."""
+    servers: Any = stand_ins.find("default")
+    return servers.lock
 
 
 def returned_jobs(store: kv.Client) -> int:
@@ -219,6 +226,46 @@ class TestAnAck:
             fail(store)
         assert returned_jobs(store) == 1
 
+    def test_a_failure_that_was_only_logged_refuses_it(self, caplog: pytest.LogCaptureFixture) -> None:
+        def handle() -> None:
+            with contextlib.suppress(LookupError), kv.connect() as other:
+                fail(other)
+                raise LookupError
+
+        with testing.memory_store() as store:
+            with pytest.raises(TypeMismatch), with_jobs(store).queue("jobs").claim():
+                handle()
+            assert ("nobody has read" in caplog.text, returned_jobs(store)) == (True, 1)
+
+    def test_a_block_that_has_caught_the_error_of_a_close_passes(self) -> None:
+        with testing.memory_store() as store:
+            with with_jobs(store).queue("jobs").claim(), pytest.raises(kv.OperationError), kv.connect() as other:
+                fail(other)
+            assert returned_jobs(store) == 0
+
+    @pytest.mark.parametrize("has_ended", [False, True])
+    def test_one_in_a_callback_answers_for_its_own_write(self, has_ended: bool) -> None:
+        acked, attached = dict[int, bool](), threading.Event()
+
+        def finish(job: Any, _: object) -> None:
+            assert has_ended or attached.wait(LONG_S)
+            with contextlib.suppress(TypeMismatch):
+                job.ack()
+                acked[job.value] = True
+
+        with testing.memory_store() as first, kv.connect() as store:
+            with_jobs(store, 2)
+            jobs = [first.queue("jobs").claim() for _ in range(2)]
+            with contextlib.nullcontext() if has_ended else answers_held_back():
+                for job in jobs:
+                    future = fail(store) if job.value else store.submit_put("result", 1)
+                    if has_ended:
+                        until(future.done)
+                    future.add_done_callback(partial(finish, job))
+            attached.set()
+            until(lambda: not first.queue("jobs").state().claimed)
+        assert acked == {0: True}
+
     def test_one_failure_refuses_every_claim_that_may_own_it(self, sim: Any) -> None:
         store = with_jobs(sim.connect(), 2)
         jobs = [store.queue("jobs").claim() for _ in range(2)]
@@ -276,6 +323,16 @@ class TestAnAck:
             sim.gather(work())
         sim.sleep(1)
         assert (returned_jobs(store), store.get("result")) == (1, 1)
+
+
+def test_a_cancelled_ray_task_does_not_wait() -> None:
+    with testing.memory_store(), kv.connect() as store, answers_held_back():
+        future = store.submit_put("result", 1, timeout_s=LONG_S)
+        try:
+            raise KeyboardInterrupt
+        except KeyboardInterrupt:
+            submitted.finish_task(is_method=False)
+        assert not future.done()
 
 
 def test_a_release_does_not_wait_for_writes_from_before_the_grant(sim: Any) -> None:
