@@ -26,7 +26,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, compress
+from itertools import chain, compress, pairwise
 from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, cast
 
@@ -183,12 +183,15 @@ def may_suspend(function: Any) -> bool:
 
 def variables_by_attribute(init: Any, parameters: list[str]) -> dict[str, set[str]]:
     """Returns the variables that each `self.name = ...` reads. Returns {} if any argument could reach any attribute:
-    `init` does something else with `self`, assigns an attribute twice, or assigns a parameter."""
+    `init` does something else with `self`, assigns an attribute twice, or assigns a parameter. A `super().__init__()`
+    before any parameter is read does not count, because it gets no argument."""
     found: dict[str, set[str]] = {}
     reads: list[tuple[str, int]] = []
-    for each in dis.get_instructions(init):
+    for each, following in pairwise(dis.get_instructions(init)):
         line = each.line_number or 0
-        if each.opname == "STORE_ATTR" and each.argval not in found and reads and reads[-1][0] == parameters[0]:
+        if (each.opname, following.opname) == ("LOAD_SUPER_ATTR", "CALL") and not dict(reads).keys() & parameters[1:]:
+            reads.pop()
+        elif each.opname == "STORE_ATTR" and each.argval not in found and reads and reads[-1][0] == parameters[0]:
             reads.pop()
             found[each.argval] = {name for name, read_at in reads if read_at >= line}
         elif "FAST" in each.opname or "DEREF" in each.opname:

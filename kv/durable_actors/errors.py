@@ -36,6 +36,8 @@ class Interrupted(DurableActorError):
     """
 
     default_outcome: ClassVar[Outcome] = "unknown"
+    _is_once_repeat = False
+    """Whether a `kv.once` id was repeated. Trying again is futile until the id is forgotten, and then applies twice."""
 
 
 class ChangesLost(DurableActorError):

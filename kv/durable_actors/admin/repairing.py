@@ -67,7 +67,8 @@ class DurableMessage:
     due: datetime | None
     """When the message is or was due, in UTC. None: release 2.0.0 has sent it without a delay, and stored no time."""
     is_failed: bool
-    """Whether the method has raised after a change. Such a message runs again only after `repeat_message`."""
+    """Whether the method has raised after a change, or has repeated a `kv.once` id whose result is gone. Such a message
+    runs again only after `repeat_message`."""
     count: int
     """The number of equal failed messages that this item represents; 1 for a waiting message."""
     attempts: int

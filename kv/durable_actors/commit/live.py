@@ -93,8 +93,6 @@ class LiveObject:
     # `open` sets these three, at the end of the start.
     committer: Committer
     _tracker: ChangeTracker
-    _class_containers: ClassContainers
-    """Notices if a method changes a container of the class, such as `items = []`, which is not saved."""
 
     def __init__(
         self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
@@ -154,6 +152,8 @@ class LiveObject:
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
+        self._class_containers = ClassContainers(object, (), is_entity=False)
+        """Notices if a method changes a container of the class. Watches nothing until `open`, because a start may."""
 
         # The authors of whatever the next dirty check finds (`_authors`).
         self._author: ActorCall | None = None
@@ -290,10 +290,13 @@ class LiveObject:
             if self._author is not None or self._unscheduled:
                 self.find_changes(call)
             self._author = self._last_call = call
-            if not self.constructor.is_open:
-                self._class_containers.accept()
+        self._class_containers.begin_step()
         if call.is_background:
             self._schedule_autosave()
+
+    def after_step(self) -> None:
+        """The scheduler calls this after each step."""
+        self._class_containers.end_step(is_checked=self._author is None or not self._author.is_open)
 
     def note_unscheduled(self) -> None:
         """Notes that the running code may change the state without the mutex, and has the timer look for such changes.
@@ -326,6 +329,8 @@ class LiveObject:
             yield
         finally:
             self._unscheduled.update(calls)  # again, because a dirty check may have emptied the set meanwhile
+            if any(call.is_open and not call.is_background for call in calls):
+                self._class_containers.blame()
             if is_thread:
                 for call in calls:
                     self._calls_in_threads.remove(call)

@@ -24,6 +24,7 @@ A message has no caller who would get the method's exception. So the outcome is 
     returns, or ends its Ray actor               stay           is deleted
     raises after a change                        stay           is kept as failed, in the same commit
     raises without a change                      -              gets one more attempt, and runs again after a pause
+    repeats a `kv.once` id that has no result    stay           is kept as failed, or it would outlast the id
     has changes that cannot be committed         are undone     gets one more attempt, and runs again after a pause
     is cancelled at a lock, without a change     -              stays first in line, and runs again (lock_waits.py)
 
@@ -77,7 +78,7 @@ _Stage: TypeAlias = Literal["not invoked", "key is changing", "invoked", "kept a
 - "not invoked": the run has not passed step 2.
 - "key is changing": the run has stopped at step 1, and needs the second try.
 - "invoked": the run has reached step 3. If the method raises, one of the next two stages may follow.
-- "kept as failed": the method has raised after a change.
+- "kept as failed": the method has raised after a change, or has repeated a `kv.once` id that has no result.
 - "postponed": the method was cancelled at a lock, without a change."""
 
 
@@ -283,7 +284,7 @@ class _Run:
             if has_changed:  # the event loop ends: as in a crash, half of the method must not take effect
                 live.committer.close()  # accepts no further checkpoint of this object
             raise failure
-        if has_changed:
+        if has_changed or getattr(failure, "_is_once_repeat", False):
             await self._keep_as_failed(failure)
         elif self._has_met_lock:
             self.stage = "postponed"
@@ -375,10 +376,10 @@ class _Run:
             await self.store_attempt(waiter, failure)
             return
         self._log(
-            "the message to %s of %r has raised after a change. The change stays, and the message is kept as failed: "
-            f"repeat or remove it with {shell_command(self._store.group, 'messages')}. So that a periodic timer "
-            "outlasts an error, let its method take its lock, if any, and then call kv.send before its other work. "
-            "The error: %s",
+            "the message to %s of %r has raised after a change, by this run or by an earlier call with its @kv.once "
+            "id. The change stays, and the message is kept as failed: repeat or remove it with "
+            f"{shell_command(self._store.group, 'messages')}. So that a periodic timer outlasts an error, let its "
+            "method take its lock, if any, and then call kv.send before its other work. The error: %s",
             failure,
         )
 

@@ -136,4 +136,5 @@ def replay(
         "keep_after_start_s limit their age"
     )
     forgotten.__cause__ = cause
+    forgotten._is_once_repeat = once_fingerprint is not None
     return BodyEnding(failure=forgotten)

@@ -47,6 +47,9 @@ class StepObserver(Protocol):
     def before_step(self, call: ActorCall) -> None:
         """Called before each step of `call`, with the mutex held."""
 
+    def after_step(self) -> None:
+        """Called at the end of a step, before the mutex is released."""
+
     def note_unscheduled(self) -> None:
         """Called before code that runs without the mutex, and that may change the state."""
 
@@ -55,6 +58,9 @@ class _NoObserver:
     """Observes a discarded object, which has no further dirty check."""
 
     def before_step(self, call: ActorCall) -> None:
+        pass
+
+    def after_step(self) -> None:
         pass
 
     def note_unscheduled(self) -> None:
@@ -239,7 +245,10 @@ class Scheduler:
         """Ends the step and releases the mutex, unless a hold keeps it."""
         if self._hold is None and self._step_thread_id == threading.get_ident():
             self._step_thread_id = None
-            self.mutex.release()
+            try:
+                self._observer.after_step()
+            finally:
+                self.mutex.release()
 
     def hold(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context manager that keeps the mutex until its block ends, even across awaits. The running step

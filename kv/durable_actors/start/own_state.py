@@ -14,9 +14,11 @@ from raft_actors.common.signatures import signature_of
 from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.errors import StateRejected
 from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.lists import List
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.changes.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.table import Table
 
 _SELF: Final = object()
 
@@ -36,13 +38,22 @@ class InitArguments:
         self._sources = {attribute: known.get(attribute, suspects) for attribute in created.attributes}
         """The parameters from which each attribute may have come."""
         self.fingerprints = {name: fingerprint(self._values[name]) for name in set().union(*self._sources.values())}
+        """By parameter. Also, as ".jobs", the first contents of each table and list, which `initial` leaves out."""
+        for name, value in created.attributes.items():
+            if type(value) in (Table, List) and self._sources[name]:
+                self.fingerprints[f".{name}"] = fingerprint(dict(value) if type(value) is Table else list(value))
+
+    def _has_changed(self, name: str, manifest: ActorManifest) -> bool:
+        return differ(self.fingerprints.get(name), manifest.arguments.get(name))
 
     def require_own_state(self, manifest: ActorManifest, key: str) -> None:
         """Raises `StateRejected`. A state of release 3.2 has no hashes, so there the value must be an argument."""
-        for name in self._created.differences(manifest):
+        tables = [name for name in self._sources if self._has_changed(f".{name}", manifest)]
+        for name in self._created.differences(manifest) + tables:
             if any(
-                self._values[each] is self._created.attributes[name]
-                or differ(self.fingerprints[each], manifest.arguments.get(each))
+                self._has_changed(each, manifest)
+                if each in manifest.arguments
+                else self._values[each] is self._created.attributes[name]
                 for each in self._sources[name]
             ):
                 raise StateRejected(

@@ -7,9 +7,10 @@ two lists, a change of either is rejected too.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import chain
+from typing import Any
 
 from raft_actors.kv.durable_actors.layout import random_name
 from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
@@ -46,19 +47,27 @@ def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int
 
 
 def require_unshared(
-    changed: Mark, tables: Iterable[TrackedTable], compared: dict[TrackedTable, Comparison], aliases: list[UsedEntry]
+    changed: list[Mark],
+    tables: Iterable[TrackedTable],
+    compared: dict[TrackedTable, Comparison],
+    aliases: list[UsedEntry],
 ) -> None:
-    """Raises `TypeMismatch`, unless each entry with this mark saves the change, and a restart would separate none."""
+    """Raises `TypeMismatch`, unless each entry with such a mark saves the change, and a restart would separate none."""
     new = {(table, key): marks for table, comparison in compared.items() for key, marks in comparison.marks.items()}
     old = {(table, key): marks for table in tables for key, marks in table.marks.items()}
-    holders = [(entry, mark) for entry, marks in (old | new).items() for mark in marks if mark.name == changed.name]
-    together = {(alias.table, alias.key) for alias in aliases} if len(holders) > 1 else new
-    for (table, key), mark in holders:
-        if (table, key) not in together or mark.part is not changed.part:
-            raise TypeMismatch(
-                f"a {type(changed.part).__name__} has changed that {table.describe(key)} shares with another entry, "
-                "and each entry is saved with a copy of its own: keep what is shared in an attribute and let the "
-                "entries hold its key, or assign a copy.deepcopy to the entry before the change"
-            )
-        if len(holders) == 1:  # the part is no longer shared
-            new[table, key].remove(mark)
+    holders_by_name = defaultdict[str, list[tuple[TrackedTable, Any, Mark]]](list)
+    for (table, key), marks in (old | new).items():
+        for mark in marks:
+            holders_by_name[mark.name].append((table, key, mark))
+    together = {(alias.table, alias.key) for alias in aliases}
+    for name, _, part, _ in changed:
+        holders = holders_by_name[name]
+        for table, key, mark in holders:
+            if (table, key) not in (together if len(holders) > 1 else new) or mark.part is not part:
+                raise TypeMismatch(
+                    f"a {type(part).__name__} has changed that {table.describe(key)} shares with another entry, and "
+                    "each entry is saved with a copy of its own: keep what is shared in an attribute and let the "
+                    "entries hold its key, or assign a copy.deepcopy to the entry before the change"
+                )
+            if len(holders) == 1:  # the part is no longer shared
+                new[table, key].remove(mark)

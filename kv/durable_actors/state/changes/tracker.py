@@ -350,9 +350,9 @@ class ChangeTracker:
     def _check_shared_parts(
         self, tables: Mapping[int, TrackedTable], compared: _Compared, repeated_ids: set[int], aliases: list[UsedEntry]
     ) -> None:
-        for changed in update_marks(dict(compared), repeated_ids, self._codec) if compared else ():
-            if not self._is_restart:
-                require_unshared(changed, tables.values(), dict(compared), aliases)
+        changed = update_marks(dict(compared), repeated_ids, self._codec) if compared else []
+        if changed and not self._is_restart:
+            require_unshared(changed, tables.values(), dict(compared), aliases)
 
     def _pickle_aliases(self, aliases: list[UsedEntry], dump: Dump, tables: Mapping[int, TrackedTable]) -> Pieces:
         """Returns the pickle of `ALIASES`, which has a row for each alias: the table's number, the key and the value.

@@ -14,7 +14,7 @@ from raft_actors.kv.durable_actors.layout import DATA
 from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.testing import ManualClock
 from tests.support.kv.durable import DurableRig, Exited, Fault, answer_lost, call, die, down, full, passes, request_lost
-from tests.support.kv.waiters import LONG_S
+from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.quick
 
@@ -31,6 +31,9 @@ class Till:
     def pay_all(self, payments: range) -> None:
         for payment in payments:
             self.pay(payment)
+
+    def pay_later(self, payment: int) -> None:
+        kv.send(self.pay, payment)
 
     def count(self) -> int:
         return self.total - 1000
@@ -134,6 +137,16 @@ def test_the_hashes_of_an_idle_entity_and_of_its_copy_expire_but_not_the_last_id
     kv_clock.advance(120)
     assert pages(kv_store) == []
     assert kv.entities(till(), "tills", hosts=1).map("pay", ["ann"] * 2, [4, 0]) == [5, 6]
+
+
+def test_a_message_that_repeats_an_old_id_is_not_retried_until_the_id_expires(kv_store: kv.Client) -> None:
+    ann = kv.entities(till(), "tills", hosts=1)["ann"]
+    for payment in range(5):
+        ann.pay.remote(payment).result(LONG_S)
+    ann.pay_later.remote(0).result(LONG_S)
+    until(lambda: any(message.attempts for message in kv.admin.list_messages(kv_store)))
+    assert [message.is_failed for message in kv.admin.list_messages(kv_store)] == [True]
+    assert ann.count.remote().result(LONG_S) == 5
 
 
 def test_memory_drops_each_page_a_day_after_it_was_closed(monkeypatch: pytest.MonkeyPatch) -> None:

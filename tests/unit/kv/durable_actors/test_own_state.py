@@ -66,12 +66,21 @@ def through_a_branch(self: Any, user: str) -> None:
         self.role = "guest"
 
 
+def into_a_table(self: Any, user: str) -> None:
+    self.roles = kv.Table({user: "owner"})
+
+
+def into_a_list(self: Any, user: str) -> None:
+    self.members = kv.List[str]()
+    self.members.append(user)
+
+
 @functools.wraps(direct)
 def decorated(*args: Any, **kwargs: Any) -> None:
     direct(*args, **kwargs)
 
 
-INDIRECT = [through_a_variable, through_a_parameter, through_a_helper, through_a_branch]
+INDIRECT = [through_a_variable, through_a_parameter, through_a_helper, through_a_branch, into_a_table, into_a_list]
 
 
 @pytest.mark.parametrize("init", [direct, derived, with_an_id, decorated, *INDIRECT])
@@ -125,6 +134,42 @@ def test_values_that_no_changed_argument_has_made_may_differ() -> None:
     assert notes(second[0], transient=("header",))("ann", "new", is_verbose=True).add("b") == ["a", "b"]
     notes(first[1], transient=("header",))("ann", "old").add("c")
     assert notes(second[1], transient=("header",))("ann", "new").add("d") == ["a", "b", "c", "d"]
+
+
+def test_a_new_first_value_that_happens_to_be_an_unchanged_argument_is_accepted() -> None:
+    def release(is_open: bool) -> Any:
+        def init(self: Any, *, is_verbose: bool = True) -> None:
+            self.is_open = is_open
+            direct(self)
+
+        return notes(init)
+
+    release(is_open=False)().add("a")
+    assert release(is_open=True)().add("b") == ["a", "b"]
+
+
+def test_a_base_class_without_arguments_makes_no_argument_suspect() -> None:
+    class Base(Lines):
+        def __init__(self, user: str = "") -> None:
+            self.user = user
+
+    @kv.durable(transient=("header",))
+    class Session(Base):
+        def __init__(self, token: str) -> None:
+            super().__init__()
+            self.id = uuid.uuid4()
+            self.header = f"Bearer {token}"
+
+    @kv.durable
+    class Notes(Base):
+        def __init__(self, user: str) -> None:
+            super().__init__(user)
+
+    Session("old").add("a")
+    assert Session("new").add("b") == ["a", "b"]
+    Notes("ann")
+    with pytest.raises(DurableActorError, match="whose user"):
+        Notes("bob")
 
 
 def test_a_dataclass_is_checked() -> None:

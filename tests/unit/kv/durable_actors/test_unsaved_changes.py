@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import threading
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -40,7 +41,8 @@ def durable(members: dict[str, Any] | None = None, **options: Any) -> Any:
 
 CONTAINERS = {
     "list": ([], lambda done: done.append(1)),
-    "large list": (list(range(500)), lambda done: done.pop()),
+    "large list": (list(range(5000)), lambda done: done.pop()),
+    "histogram": ([0] * 1000, lambda done: done.__setitem__(3, 1)),
     "set": ({1}, lambda done: done.add(2)),
     "counter": (Counter(a=1), lambda done: done.update("a")),
     "renamed key": ({"a": None}, lambda done: done.update(b=done.pop("a"))),
@@ -79,6 +81,56 @@ class TestClassAttributes:
             teams.run(lambda self: self.cache.update({len(self.cache): 1}))
             cls.done.append(number)
             assert teams.run(lambda self: (len(self.cache), self.done)) == (number + 1, cls.done)
+
+    def test_an_equal_item_is_no_change(self) -> None:
+        durable({"limits": {"a": 1000}})().run(lambda self: self.limits.update(a=int("1000")))
+
+    @pytest.mark.parametrize("write_behind_s", [None, 60])
+    def test_other_code_may_change_it_between_the_items_of_a_stream(self, write_behind_s: float | None) -> None:
+        def sizes(self: Any) -> Iterator[int]:
+            for _ in range(2):
+                yield len(self.done)
+
+        cls = durable({"done": [], "sizes": sizes}, write_behind_s=write_behind_s)
+        stream = cls().sizes()
+        cls.done.append(next(stream))
+        assert list(stream) == [1]
+
+    @on_a_loop
+    async def test_other_code_may_change_it_while_a_call_is_suspended(self) -> None:
+        async def wait(self: Any) -> list[int]:
+            began.set()
+            await may_end.wait()
+            return list(self.done)
+
+        began, may_end = asyncio.Event(), asyncio.Event()
+        cls = durable({"done": [], "wait": wait})
+        waiting = asyncio.create_task(cls().wait())
+        await began.wait()
+        cls.done.append(1)
+        may_end.set()
+        assert await waiting == [1]
+
+    def test_other_code_may_change_it_while_the_object_has_a_thread(self) -> None:
+        may_end = threading.Event()
+        cls = durable({"done": [], "wait": lambda _: may_end.wait(LONG_S)})
+        teams = cls()
+        teams.run(lambda self: threading.Thread(target=self.wait).start())
+        cls.done.append(1)
+        try:
+            assert teams.run(lambda self: self.done) == [1]
+        finally:
+            may_end.set()
+
+    @on_a_loop
+    async def test_a_method_in_a_thread_of_a_call_may_not(self) -> None:
+        async def finish(self: Any) -> None:
+            await asyncio.to_thread(self.run, lambda self: self.done.append(1))
+
+        cls = durable({"done": [], "finish": finish})
+        with pytest.raises(TypeMismatch):
+            await cls().finish()
+        assert cls.done == []
 
     def test_a_container_that_an_attribute_holds_is_saved(self, store: kv.Client) -> None:
         teams = durable({"done": []})()
