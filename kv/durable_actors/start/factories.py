@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from functools import cache
 from types import FunctionType
 from typing import Any
 
@@ -21,12 +22,13 @@ def renew_factories(saved: dict[str, Any], created: dict[str, Any], actor: objec
     """Changes the `saved` attributes in place. `created`: those of `__init__`. Raises whatever a factory raises."""
     pending = list(_pairs(saved, created, actor)) if has_loaded_foreign_code() else []
     seen = {id(actor)}
+    made = cache(lambda: [each.default_factory for each in reachable([created], actor) if type(each) is defaultdict])
     while pending:
         old, new = pending.pop()
         if id(old) in seen or old is new or type(old) is not type(new):
             continue
         seen.add(id(old))
-        if _needs_factory(old) and _may_replace(old.default_factory, new.default_factory):
+        if _needs_factory(old) and _may_replace(old.default_factory, new.default_factory, made()):
             old.default_factory = _with_variables_of(old.default_factory, new.default_factory)
         pending += _pairs(old, new, actor)
 
@@ -35,15 +37,13 @@ def _needs_factory(value: object) -> bool:
     return issubclass(type(value), defaultdict) and is_foreign(value.default_factory)  # type: ignore[attr-defined]
 
 
-def _may_replace(old: Any, new: Any) -> bool:
-    """Whether the saved factory came from `__init__` or from the new one's function, or has the new one's names and
-    constants, as when a `reset` method repeats a line of `__init__`."""
-    place = old.__code__.co_qualname
-    if type(new) is FunctionType and (
-        place == new.__code__.co_qualname or vocabulary(old.__code__) == vocabulary(new.__code__)
-    ):
-        return True
-    return new is not None and "__init__" in place.split(".")
+def _may_replace(old: Any, new: Any, made: list[Any]) -> bool:
+    """Whether `new`, which is in the place of the saved factory, stands for it. `made`: all factories of `__init__`."""
+    words, origin = vocabulary(old.__code__), old.__code__.co_qualname
+    alike = [each for each in (new, *made) if type(each) is FunctionType and vocabulary(each.__code__) == words]
+    if words and alike:  # `lambda: []` and `lambda: {}` have no words, by which they could be told apart
+        return alike[0] is new  # as if a `reset` method repeats a line of `__init__`; or else two dicts were swapped
+    return new is not None and ("__init__" in origin.split(".") or origin == getattr(new, "__qualname__", None))
 
 
 def _pairs(old: Any, new: Any, actor: object) -> Iterator[tuple[Any, Any]]:

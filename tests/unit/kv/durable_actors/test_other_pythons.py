@@ -117,11 +117,15 @@ def test_only_a_factory_like_that_of_init_is_replaced(store: kv.Client, monkeypa
             self.days = deque([defaultdict(lambda: 7)])
             self.same, self.other = defaultdict(lambda: 3), defaultdict(lambda: 1)
             self.given, self.plain = defaultdict(lambda: 1), defaultdict(int)
+            self.front, self.back = defaultdict(lambda: 8), defaultdict(lambda: 9)
+            self.rows = defaultdict(lambda: [])  # noqa: PIE807 - a lambda without names and constants
 
         def change(self, limit: int) -> None:
             self.seen.append(2)
             self.same, self.other = defaultdict(lambda: 3), defaultdict(lambda: 2)
             self.given, self.plain = defaultdict(lambda: limit), defaultdict(lambda: 2)
+            self.front, self.back = self.back, self.front
+            self.rows = defaultdict(lambda: {})  # noqa: PIE807 - as above
 
         def default_of(self, name: str) -> Any:
             return self.days[0]["a"] if name == "days" else getattr(self, name)["a"]
@@ -129,7 +133,7 @@ def test_only_a_factory_like_that_of_init_is_replaced(store: kv.Client, monkeypa
     Limits().change(5)
     monkeypatch.setattr(bytecode, "MAGIC_NUMBER", b"\xff\xff\r\n")
     assert [Limits().default_of(name) for name in ("sizes", "days", "same")] == [2, 7, 3]
-    for name in ("other", "given", "plain"):
+    for name in ("other", "given", "plain", "front", "back", "rows"):
         with pytest.raises(kv.errors.ValueUnreadable, match="another version of Python"):
             Limits().default_of(name)
 
