@@ -205,3 +205,21 @@ class RandomCommands:
         if draw < 0.15:
             return leases.encode_fenced_many((fence, self._contender(NameKind.SEMAPHORE)), command, limits=LIMITS)
         return leases.encode_fenced(fence, command) if draw < 0.3 else command
+
+
+class CancelledGets(RandomCommands):
+    """Also puts claimed items back: soon or long after their acknowledgement, and again once they have returned."""
+
+    _taken: tuple[int, Sequence[queues.Item]] = 0, ()
+
+    def draw(self) -> bytes:
+        claim_id, items = self._taken
+        if not items or self._rng.random() < 0.1:
+            claim_id = self._claim_id()
+            claimed = [x for x in self._queue.having("claimed") if x.claim == claim_id]
+            self._taken = claim_id, [queues.Item(x.number, x.tries - 1, x.key, b"", x.value) for x in claimed]
+            if claimed:
+                return leases.encode_for_lease(Opcode.ACKNOWLEDGE, claim_id)
+        elif self._rng.random() < 0.2:
+            return queues.encode_put_back(NAME, claim_id, items)
+        return super().draw()

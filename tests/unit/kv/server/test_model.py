@@ -15,7 +15,7 @@ from raft_actors.kv.protocol.queues import decode_enqueue
 from raft_actors.kv.protocol.results import REJECTION_CODES
 from raft_actors.kv.server import keyspace
 from raft_actors.kv.server.machine import KVMachine
-from tests.support.model.commands import LIMITS, RandomCommands
+from tests.support.model.commands import LIMITS, CancelledGets, RandomCommands
 from tests.support.model.queue import Queue
 from tests.support.model.store import CASES, Model
 
@@ -62,11 +62,11 @@ def go_back(backup: tuple[KVMachine, Model], machine: KVMachine, model: Model) -
     return older, older_model
 
 
-def play(seed: int) -> Counter[str]:
+def play(seed: int, kind: type[RandomCommands] = RandomCommands) -> Counter[str]:
     """Compares the states after each command. Now and then the machine continues from its snapshot, and once from a
     backup."""
     rng, machine, model, now_ms = random.Random(seed), KVMachine(LIMITS), Model(), 0
-    commands = RandomCommands(rng, model)
+    commands = kind(rng, model)
     steps_ms = rng.choice(((0, 10, 50, 100), (0, 1, 10, 50, 100, 100, 250, 1_000)))
     machine.apply(0, encode_skip(1_000, from_a_state=False))
     quota_bytes = rng.choice((1_500, 3_000, 2**30, 2**30))
@@ -106,3 +106,9 @@ def test_the_machine_does_what_the_models_do_in_every_case(monkeypatch: pytest.M
     monkeypatch.setattr(keyspace, "OVERDRAFT_BYTES_MIN", OVERDRAFT_BYTES)
     counts = sum(map(play, range(40)), Counter[str]())
     assert [case for case in (*CASES, "rejected: StoreFull", "restore of an older state") if not counts[case]] == []
+
+
+@pytest.mark.long
+def test_the_machine_puts_items_back_as_the_model_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "OVERDRAFT_BYTES_MIN", OVERDRAFT_BYTES)
+    assert sum(play(seed, CancelledGets)["item put back"] for seed in range(6)) >= 10
