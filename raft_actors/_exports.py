@@ -38,6 +38,6 @@ def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Ca
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if modules[name] == package:  # a subpackage
             return importlib.import_module(f"{package}.{name}")
-        return getattr(importlib.import_module(modules[name]), name)
+        return getattr(__import__(modules[name], fromlist=(name,)), name)  # far quicker than `import_module`
 
     return find, lambda: sorted(modules), sorted(modules)

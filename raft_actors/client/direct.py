@@ -22,11 +22,12 @@ This module has no retries, error handling, threads, clocks or locks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import count, cycle
 from typing import Final
 
 from raft_actors.client import outcomes
-from raft_actors.client.operation import EndedOperations, Operation, OperationKind, OperationReport, PendingBatch
+from raft_actors.client.operation import Operation, OperationKind, OperationReport, PendingBatch, Result
 from raft_actors.client.timing import Timing
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.batches import Batch, ClientId, encode_batch
@@ -55,12 +56,29 @@ _REVOKED: Final = FastPathState(-1)
 """The successor that ends a chain."""
 
 
+@dataclass(slots=True)
+class DirectSuccess:
+    """Like `EndedOperations`, but it builds the report on demand, because most operations have no observer."""
+
+    results: dict[Operation, Result]
+    answer: Done | QueryDone
+    server: MemberId
+    leader: MemberId | None
+    sent_ns: int
+
+    @property
+    def report(self) -> OperationReport:
+        term = self.answer.term if isinstance(self.answer, Done) else None
+        timing = Timing(self.sent_ns, self.sent_ns, self.answer)
+        return OperationReport(attempts=1, server=self.server, leader=self.leader, term=term, timing=timing)
+
+
 class DirectAttempt(FastPathState):
     """The first attempt at an operation, made in the caller's own thread."""
 
     call_number: int | None = None
     """The call's number in the batcher, once the batcher has taken the attempt over. Only the sender thread uses it."""
-    ended: EndedOperations | None = None
+    ended: DirectSuccess | None = None
     """The result, once the caller has read a success."""
     sent_ns = 0
     """When the caller began to send, for a recorded run."""
@@ -139,14 +157,14 @@ class FastPath:
             batch.data = encode_batch(Batch(self._client_id, sequence, sequence, None, [attempt.operation.request]))
         return outcomes.encode_call(batch.kind, batch, listen_ms, self._client_id)
 
-    def give_back(self, attempt: DirectAttempt, data: bytes) -> EndedOperations | None:
+    def give_back(self, attempt: DirectAttempt, data: bytes) -> DirectSuccess | None:
         """If the answer in `data` is a success, frees the fast path and returns the result for the caller to deliver.
 
         Returns None if the batcher has to finish the operation. The caller must then pass the answer to the batcher.
         """
         kind = attempt.batch.kind
         answer, results = outcomes.decode_answer(kind, attempt.batch, data)
-        if not results or not isinstance(answer, Done | QueryDone) or answer.cluster_id != self._cluster_id:
+        if not results or not isinstance(answer, (Done, QueryDone)) or answer.cluster_id != self._cluster_id:
             return None
         if (generation := attempt.operation.generation) is not None and not generation.accepts(answer.cluster_id):
             return None
@@ -155,10 +173,8 @@ class FastPath:
         if kind is not OperationKind.STALE:
             self.caller_count = answer.caller_count
             self.served_ms = attempt.began_ms
-        term = answer.term if isinstance(answer, Done) else None
-        timing = Timing(attempt.sent_ns, attempt.sent_ns, answer)
-        report = OperationReport(attempts=1, server=attempt.member_id, leader=self._leader, term=term, timing=timing)
-        attempt.ended = EndedOperations({attempt.operation: results[0]}, report)
+        ended = {attempt.operation: results[0]}
+        attempt.ended = DirectSuccess(ended, answer, attempt.member_id, self._leader, attempt.sent_ns)
         next_sequence = attempt.sequence + 1 if kind.is_command else attempt.sequence
         return attempt.ended if self._advance(attempt, FastPathState(next_sequence)) else None
 

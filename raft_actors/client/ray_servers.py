@@ -51,6 +51,7 @@ from raft_actors.network.actors import (
     find_actor,
     has_left_ray,
     head_timeout,
+    is_current,
     members_with,
     require_ray,
     this_node_id,
@@ -75,6 +76,9 @@ CLOSE_S: Final = 1.0
 FAILURE_RECENT_S: Final = 3.0
 """For this long, errors name a call that Ray has failed. While the cause lasts, the retries fail more often."""
 FAILURE_CHARS_MAX: Final = 400
+
+_KINDS: Final = {kind.name.lower(): kind for kind in IpcKind}
+"""The kind of frame that calls a server's method."""
 
 Done: TypeAlias = Callable[[bytes | None], None]
 
@@ -122,7 +126,7 @@ class _Server:
     def call(self, method: str, data: bytes) -> Future[Any]:
         """Call through the server's socket if possible, else through the relay, else through Ray. Fault injection may
         delay the call of this method. Raises `_ConnectionOver`."""
-        kind, is_disconnected = IpcKind[method.upper()], connection() != self.connection
+        kind, is_disconnected = _KINDS[method], connection() != self.connection
         # Once the Ray connection has ended, only an exiting worker may still use the socket, for its exit handlers.
         if self.link is not None and len(data) <= PAYLOAD_BYTES_MAX and (not is_disconnected or has_left_ray()):
             for hook in BEFORE_WRITE_AT_EXIT if is_disconnected and kind is IpcKind.SUBMIT else ():
@@ -281,11 +285,11 @@ class RayServers(Servers):
         """Makes a call on a socket, and blocks for the answer; None if the call failed or timed out. Raises `NotSent`
         if only `begin` can make the call (`Servers.exchange` in route.py)."""
         server, dst = self._servers.get(member_id), f"s{member_id}"
-        if server is None or connection() != server.connection or not self._wire.is_clear(dst, method):
+        if server is None or not is_current(server.connection) or not self._wire.is_clear(dst, method):
             raise NotSent
         until_s = time.monotonic() + timeout_s
         record = self._records.begin(member_id, method, len(data), operations=1)
-        answer = (server.link or server.relay).exchange(IpcKind[method.upper()], data, timeout_s)
+        answer = (server.link or server.relay).exchange(_KINDS[method], data, timeout_s)
         is_withheld = not self._wire.receive(dst, method, len(data), answer, until_s, partial(record, "dropped"))
         if answer is not None and not is_withheld:
             record("ok")

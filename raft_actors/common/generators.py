@@ -20,20 +20,21 @@ _ENTERING: Final = frozenset({"__enter__", "__aenter__", "call_fixture_func"})
 """The functions that run a generator up to its `yield` to begin a block. The last one is pytest's."""
 
 
-def own_frames() -> list[FrameType]:
+def own_frames(*, only_generators: bool = False) -> list[FrameType]:
     """Returns the caller's stack, innermost first. That of an asyncio task leaves out what runs its event loop."""
     task = asyncio._get_running_loop() and asyncio.current_task()
     root = getattr(task.get_coro(), "cr_frame", None) if task else None
     frames, frame = list[FrameType](), sys._getframe().f_back
     while frame is not None:
-        frames.append(frame)
+        if not only_generators or frame.f_code.co_flags & _GENERATOR:
+            frames.append(frame)
         frame = None if frame is root else frame.f_back
     return frames
 
 
 def running_generators() -> list[FrameType]:
     """Returns the frames of the generators that this thread or task is in, innermost first."""
-    return [frame for frame in own_frames() if frame.f_code.co_flags & _GENERATOR]
+    return own_frames(only_generators=True)
 
 
 def is_entering(frame: FrameType) -> bool:

@@ -40,7 +40,7 @@ from raft_actors.common.process import in_thread
 from raft_actors.common.system import require_supported_system
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnknownStore, UnsupportedEnvironment
-from raft_actors.network import ray_internals
+from raft_actors.network import disconnecting, ray_internals
 from raft_actors.network.disconnecting import (
     IN_USE,
     IS_DISCONNECTING,
@@ -78,6 +78,8 @@ _worker_connection: str | None = None
 """In a Ray worker, the cached result of `connection()`, which never changes there. None in a driver, and before the
 first call. Without the cache, an exit handler would ask Ray for the worker's id after shutdown, and Ray kills a worker
 for that."""
+_confirmed: tuple[str, int] | None = None
+"""The connection that `is_current` last found, and `disconnect_count` before it asked."""
 _has_left_ray = False
 """Whether Ray has told this worker to exit."""
 
@@ -151,6 +153,20 @@ def connection() -> str | None:
         return None if IS_DISCONNECTING.is_set() else _connection()
 
 
+def is_current(name: str) -> bool:
+    """Whether the connection of this name has not ended. It asks Ray once, and again only after a `ray.shutdown()`.
+
+    This is enough for a call on a socket. A use of Ray needs `IN_USE` and `connection()`.
+    """
+    global _confirmed  # noqa: PLW0603 - the process has one connection
+    asked = name, disconnecting.disconnect_count
+    if asked != _confirmed or _is_forked_from_ray or has_left_ray():
+        if connection() != name:
+            return False
+        _confirmed = asked if guard_ray_shutdown() else None
+    return True
+
+
 def _connection() -> str | None:
     global _worker_connection  # noqa: PLW0603 - what the process is, and stays
     if _is_forked_from_ray or has_left_ray() or not ray.is_initialized():
@@ -172,10 +188,10 @@ def _connection() -> str | None:
 
 
 @cache
-def guard_ray_shutdown() -> None:
+def guard_ray_shutdown() -> bool:
     """Make `ray.shutdown()` wait for this package's threads (disconnecting.py). This changes a function of Ray, so it
-    happens at the first use of a cluster, and not at an import."""
-    ray_internals.wrap_disconnect(around_disconnect())
+    happens at the first use of a cluster, and not at an import. Returns whether this version of Ray allows it."""
+    return ray_internals.wrap_disconnect(around_disconnect())
 
 
 def this_node_id() -> str:

@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from itertools import islice
+from operator import call
 from types import NoneType, UnionType
 from typing import (
     Any,
@@ -181,9 +182,16 @@ def _plain(kind: type, expected: str, fits: Callable[[Any], bool] | None = None)
     return unpack
 
 
+def _unpack_count(value: Any) -> int:
+    """Most fields are numbers, so this takes one call where `_plain` would take two."""
+    if type(value) is not int or not 0 <= value <= COUNT_MAX:
+        raise _unexpected(f"a whole number from 0 to {COUNT_MAX}", value)
+    return value
+
+
 _unpack_id: Final = _plain(bytes, f"an id of {ID_BYTES} bytes", lambda value: len(value) == ID_BYTES)
 _PLAIN: Final[dict[Any, _Unpack]] = {
-    int: _plain(int, f"a whole number from 0 to {COUNT_MAX}", lambda value: 0 <= value <= COUNT_MAX),
+    int: _unpack_count,
     bool: _plain(bool, "true or false"),
     bytes: _plain(bytes, "bytes"),
     str: _plain(str, f"at most {TEXT_CHARS_MAX} characters", lambda value: len(value) <= TEXT_CHARS_MAX),
@@ -194,7 +202,7 @@ def _pair_for_tuple(pack: _Pack, unpack: _Unpack) -> _Pair:
     def unpack_tuple(value: Any) -> tuple[Any, ...]:
         if type(value) is not list:
             raise _unexpected("a list", value)
-        return tuple([unpack(item) for item in value])
+        return tuple(map(unpack, value))
 
     def pack_tuple(items: Any) -> list[Any]:
         assert len(items) <= ITEMS_MAX, f"{len(items)} items in one list; a reader accepts at most {ITEMS_MAX}"
@@ -236,8 +244,7 @@ def _pair_for_dataclass(kind: type[Any]) -> _Pair:
     def unpack_dataclass(value: Any) -> Any:
         if type(value) is not list or len(value) != len(unpacks):
             raise _unexpected(f"the {len(unpacks)} fields of {kind.__name__}", value)
-        made = [unpack(item) for unpack, item in zip(unpacks, value, strict=False)]
-        return kind(**dict(zip(names, made, strict=False)))
+        return kind(**dict(zip(names, map(call, unpacks, value))))  # noqa: B905, B912 - `strict=` is slow
 
     return pack_dataclass, unpack_dataclass
 
@@ -321,7 +328,7 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
         # The hooks see only finished lists, so they do not stop nested headers with forged lengths. But `max_array_len`
         # limits each header to `count` elements. If even the deepest nesting is small beside the data, skip the scan.
         forged_elements_max = count * NESTING_MAX
-        if forged_elements_max > len(view):
+        if forged_elements_max > len(view) > SHORT_BYTES_MAX:
             require_whole(data[start:end])
         fragments: list[bytes] = msgpack.unpackb(
             view,
@@ -345,12 +352,12 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
 def _announced_count(data: memoryview) -> int:
     """Returns the length that the header of the msgpack list at the start of `data` announces. Raises ValueError if
     `data` begins with no list."""
-    match data[:1].tolist():
-        case [first] if 0x90 <= first <= 0x9F:  # up to 15 elements: the length is part of the first byte
+    match data[0] if data else 0:
+        case first if 0x90 <= first <= 0x9F:  # up to 15 elements: the length is part of the first byte
             return first - 0x90
-        case [0xDC]:  # a 16-bit length follows
+        case 0xDC:  # a 16-bit length follows
             return int.from_bytes(data[1:3], "big")
-        case [0xDD]:  # a 32-bit length follows
+        case 0xDD:  # a 32-bit length follows
             return int.from_bytes(data[1:5], "big")
         case _:
             raise ValueError("the data does not begin with a msgpack list")

@@ -25,6 +25,10 @@ class CallEnded(Protocol):
     def __call__(self, outcome: str, in_ms: float = 0, /) -> None: ...
 
 
+def _record_nothing(outcome: str, in_ms: float = 0) -> None:
+    """The `CallEnded` of a run that is not recorded."""
+
+
 def _outcome(call: Future[Any]) -> str:
     if (failure := call.exception()) is None:
         return "ok"
@@ -58,6 +62,8 @@ class CallRecords:
     def begin(self, dst: int, method: str, size_bytes: int, **columns: int | None) -> CallEnded:
         """Like `watch`, for a call without a future. Returns a function that records the first outcome it gets."""
         recorder = self.recorder
+        if not recorder.enabled:
+            return _record_nothing
         t_sent = recorder.now_ns()
         is_recorded = False
 

@@ -86,6 +86,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     monkeypatch.setattr(ray_servers, "members_with", ray.members)
     monkeypatch.setattr(ray_servers, "require_ray", lambda: None)
     monkeypatch.setattr(ray_servers, "connection", lambda: ray.connection)
+    monkeypatch.setattr(ray_servers, "is_current", lambda name: name == ray.connection)
     monkeypatch.setattr(ray_servers, "find_actor", ray.find)
     monkeypatch.setattr(ray_servers, "ServerLink", Link)
     monkeypatch.setattr(ray_servers, "RETRY_S_MIN", 0.002)

@@ -33,6 +33,25 @@ def test_a_shutdown_drops_the_kept_arguments_hides_the_connection_and_waits_for_
     assert (disconnect.called, actors.connection()) == (True, "a connection")
 
 
+@pytest.mark.parametrize("end", ["shutdown", "fork", "exit", "unnoticed shutdown"])
+def test_a_confirmed_connection_is_not_current_after_its_end(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
+    """Otherwise a blocking call would still reach the old cluster's store through its socket."""
+    ask = mock.Mock(return_value="first")
+    monkeypatch.setattr(actors, "_connection", ask)
+    monkeypatch.setattr(actors, "_confirmed", None)
+    monkeypatch.setattr(actors, "guard_ray_shutdown", lambda: end != "unnoticed shutdown")
+    assert [actors.is_current("first"), actors.is_current("first")] == [True, True]
+    assert ask.call_count == (2 if end == "unnoticed shutdown" else 1)
+    assert not actors.is_current("another")
+    if end == "shutdown":
+        with disconnecting.around_disconnect():
+            assert not actors.is_current("first")
+    monkeypatch.setattr(actors, "_is_forked_from_ray", end == "fork")
+    monkeypatch.setattr(actors, "has_left_ray", lambda: end == "exit")
+    ask.return_value = None
+    assert not actors.is_current("first")
+
+
 def test_a_shutdown_waits_for_a_public_call_and_rejects_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the call's next step would make Ray start a new cluster."""
     monkeypatch.setattr(actors, "_connection", lambda: "a connection")
