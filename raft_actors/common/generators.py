@@ -24,7 +24,8 @@ def own_frames(*, only_generators: bool = False) -> list[FrameType]:
     """Returns the caller's stack, innermost first. That of an asyncio task leaves out what runs its event loop."""
     task = asyncio._get_running_loop() and asyncio.current_task()
     root = getattr(task.get_coro(), "cr_frame", None) if task else None
-    frames, frame = list[FrameType](), sys._getframe().f_back
+    frames: list[FrameType] = []
+    frame = sys._getframe().f_back
     while frame is not None:
         if not only_generators or frame.f_code.co_flags & _GENERATOR:
             frames.append(frame)
