@@ -28,6 +28,7 @@ from raft_actors.client import submitted
 from raft_actors.client.unfinished import UnfinishedWrites, next_number
 from raft_actors.kv import stand_ins, testing
 from raft_actors.kv.errors import TypeMismatch
+from raft_actors.kv.recipes.holder_writes import HolderWrites
 from tests.support.kv.waiters import LONG_S, until
 
 type Body = Callable[[], Awaitable[object]]
@@ -321,6 +322,37 @@ class TestAnAck:
 
         with pytest.raises(TimeoutError):
             sim.gather(work())
+        sim.sleep(1)
+        assert (returned_jobs(store), store.get("result")) == (1, 1)
+
+    def test_a_cancellation_ends_its_wait_in_an_outage(self, sim: Any) -> None:
+        store = with_jobs(sim.connect("worker"))
+
+        async def work() -> None:
+            async with asyncio.timeout(1), await claim(store):
+                sim.faults.isolate("worker")
+                store.submit_put("result", 1)
+
+        began_s = sim.now_s
+        with pytest.raises(TimeoutError):
+            sim.gather(work())
+        assert sim.now_s - began_s < 2
+        sim.faults.heal()
+        sim.sleep(5)
+        assert (returned_jobs(store), store.get("result")) == (1, 1)
+
+    def test_ctrl_c_ends_its_wait(self, sim: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        def interrupt(*_: object) -> None:
+            monkeypatch.undo()
+            raise KeyboardInterrupt
+
+        store = with_jobs(sim.connect("worker"))
+        job = store.queue("jobs").claim()
+        sim.faults.delay((50, 50), src="worker")
+        monkeypatch.setattr(HolderWrites, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt), job:
+            future = store.submit_put("result", 1)
+        assert not future.done()
         sim.sleep(1)
         assert (returned_jobs(store), store.get("result")) == (1, 1)
 
