@@ -97,6 +97,6 @@ def _has_items(container: Any, copy: Any) -> bool:
     if len(container) != len(copy):
         return False
     try:
-        return type(copy) is range or len(copy) > ITEMS_MAX or type(copy).__eq__(copy, container) is True
+        return type(copy) is range or len(copy) > ITEMS_MAX or copy.__eq__(container) is True
     except Exception:  # only an item that was replaced is compared, and an array raises then
         return False
