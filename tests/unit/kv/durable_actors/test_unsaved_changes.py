@@ -115,12 +115,19 @@ class TestClassAttributes:
         may_end = threading.Event()
         cls = durable({"done": [], "wait": lambda _: may_end.wait(LONG_S)})
         teams = cls()
-        teams.run(lambda self: threading.Thread(target=self.wait).start())
+        threads: list[threading.Thread] = []
+
+        def start(self: Any) -> None:
+            threads.append(threading.Thread(target=self.wait))
+            threads[0].start()
+
+        teams.run(start)
         cls.done.append(1)
         try:
             assert teams.run(lambda self: self.done) == [1]
         finally:
             may_end.set()
+            threads[0].join()
 
     @on_a_loop
     async def test_a_method_in_a_thread_of_a_call_may_not(self) -> None:
