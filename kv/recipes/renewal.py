@@ -133,7 +133,8 @@ class Renewer:
         for lease in leases:
             lease.renew_at_s = sent_s + lease.renew_every_s
         timeout_s = min(min(lease.ttl_s for lease in leases) / RENEWED_PER_TTL, TIMEOUT_S_MAX)
-        renewal = RawRequest(encode_renew([lease.id for lease in leases]), OperationKind.URGENT, len(leases))
+        command = encode_renew([lease.id for lease in leases])
+        renewal = RawRequest(command, OperationKind.URGENT, len(leases), is_renewal=True)
         client.begin(renewal, timeout_s, partial(self._answered, leases, sent_s))
 
     @staticmethod

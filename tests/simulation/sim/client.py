@@ -186,9 +186,9 @@ class ClientProcess(SimulatedProcess):
         if kind is OperationKind.READ and share and self.world.rng.random() < share:
             kind = OperationKind.LEASE_READ
         deadline_ms = self.clock.now_ms() + timeout_ms
-        self.begin_operation(
-            Operation(kind, request_of(wanted), timeout_ms, deadline_ms, waiter=number, is_exempt=op == "delete")
-        )
+        operation = Operation(kind, request_of(wanted), timeout_ms, deadline_ms, number, is_exempt=op == "delete")
+        operation.is_in_loop = number % 4 > 0  # often untrue, so that the servers' gates also wait in vain
+        self.begin_operation(operation)
         return number
 
     def begin_operation(self, operation: Operation) -> None:

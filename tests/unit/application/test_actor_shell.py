@@ -488,7 +488,7 @@ class TestBadInput:
             SUBMIT[:-1],
             SUBMIT + b"x",
             b"\x01" + SUBMIT[1:],
-            SUBMIT[:18] + b"\x01" + SUBMIT[19:],
+            SUBMIT[:19] + b"\x01" + SUBMIT[20:],
         ],
         ids=["empty", "foreign", "a cut head", "cut off", "too long", "an older request", "an older batch"],
     )

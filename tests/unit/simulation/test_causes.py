@@ -338,12 +338,13 @@ def test_a_driver_that_waits_for_no_answer_is_late_by_itself_although_its_calls_
         store.put("k", 0)
         for member in range(3):
             sim.faults.slow_disk(member, 40)
-        began_s = sim.now_s
+        began_s, futures = sim.now_s, []
         for number in range(100):
             sim.sleep(0.03)
             with sim.due_at(began_s + number / 50):
-                future = store.submit_put(f"k{number}", 0)
-        future.result()
+                futures.append(store.submit_put(f"k{number}", 0))
+        for future in futures:
+            future.result()
     late = explained(sim.run).query("sent_late_ms > 200")
     assert (len(late) > 30, {*late["cause"]}) == (True, {"sent late"})
 

@@ -1,0 +1,163 @@
+"""A round waits for the callers that the last round has answered: the gate alone, and in a simulated store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import Durations, kv, simulate
+from raft_actors.application import server
+from raft_actors.application.applier import Applier
+from raft_actors.application.gate import LATE_CLIENTS_MAX, TIMEOUT_MS_MIN, WAIT_S_MAX, Gate
+from raft_actors.protocol.client_messages import decode_submit
+
+
+def after_a_round(*clients: bytes, took_s: float = 0.008) -> Gate:
+    """A gate whose round has answered these clients at the time 1."""
+    gate = Gate()
+    for client in clients:
+        gate.answered(client, took_s, 1)
+    return gate
+
+
+def test_the_wait_ends_when_the_last_caller_is_back() -> None:
+    gate = after_a_round(b"a", b"b")
+    gate.arrived(b"a", 1.001)
+    gate.arrived(b"a stranger", 1.002)
+    assert gate.wait_s(1.002) == pytest.approx(0.003)
+    gate.arrived(b"b", 1.003)
+    assert gate.wait_s(1.003) == 0
+
+
+def test_neither_returns_nor_further_answers_extend_a_wait_beyond_its_limit() -> None:
+    gate = after_a_round(b"a", b"b", b"c", took_s=5)
+    gate.arrived(b"a", 1.009)
+    gate.answered(b"d", 5, 1.015)
+    gate.arrived(b"b", 1.018)
+    assert gate.wait_s(1.019) > 0
+    assert gate.wait_s(1 + WAIT_S_MAX) == 0
+
+
+def test_a_caller_that_has_missed_a_wait_is_not_expected_until_it_has_returned_promptly() -> None:
+    gate = after_a_round(b"far")
+    for answered_s, back_s in ((2, 1.05), (3, 2.05)):
+        gate.arrived(b"far", back_s)
+        gate.answered(b"far", 0.008, answered_s)
+        assert gate.wait_s(answered_s) == 0
+    gate.arrived(b"far", 3.001)
+    gate.answered(b"far", 0.008, 4)
+    assert gate.wait_s(4) > 0
+
+
+def test_only_the_latest_late_callers_are_remembered() -> None:
+    gate = after_a_round(b"first")
+    assert gate.wait_s(2) == 0
+    for number in range(LATE_CLIENTS_MAX):
+        gate.answered(number.to_bytes(2), 0.008, 2)
+    assert gate.wait_s(3) == 0
+    gate.answered(b"first", 0.008, 3)
+    assert gate.wait_s(3) > 0
+
+
+@pytest.mark.parametrize(
+    ("is_in_loop", "timeout_ms", "waits"),
+    [(True, TIMEOUT_MS_MIN, True), (True, TIMEOUT_MS_MIN - 1, False), (False, 2000, False)],
+)
+def test_only_a_call_in_a_loop_that_has_time_waits(is_in_loop: bool, timeout_ms: int, waits: bool) -> None:
+    gate = after_a_round(b"a")
+    gate.queued(is_in_loop=is_in_loop, timeout_ms=timeout_ms)
+    gate.queued(is_in_loop=True, timeout_ms=2000)
+    assert (gate.wait_s(1) > 0) == waits
+    gate.emptied()
+    assert gate.wait_s(1) > 0
+
+
+# -- in a simulated store ---------------------------------------------------------------------------------------------
+
+
+async def repeat(call: Callable[[], Any], count: int, now_s: Callable[[], float]) -> list[float]:
+    """Returns when each call ended."""
+    ended_s = []
+    for _ in range(count):
+        await call()
+        ended_s.append(now_s())
+    return ended_s
+
+
+def call_of(store: kv.Client, operation: str) -> Callable[[], Any]:
+    return lambda: store.aio.put("key", 1) if operation == "put" else store.aio.get("key")
+
+
+@pytest.mark.parametrize("operation", ["put", "get"])
+def test_eight_callers_in_a_loop_share_each_round(operation: str) -> None:
+    """Without the gate they take turns, and a call lasts two rounds."""
+    with simulate(seed=1) as sim:
+        calls = [call_of(sim.connect(), operation) for _ in range(8)]
+        (alone_s,) = sim.gather(repeat(calls[0], 30, lambda: sim.now_s))
+        together_s = sim.gather(*(repeat(call, 30, lambda: sim.now_s) for call in calls))
+    assert max(each[-1] - each[10] for each in together_s) < 1.3 * (alone_s[-1] - alone_s[10])
+
+
+@pytest.mark.parametrize("operation", ["put", "get"])
+def test_a_caller_that_never_returns_holds_the_others_up_only_briefly(operation: str) -> None:
+    with simulate(seed=1) as sim:
+        first, second = (call_of(sim.connect(), operation) for _ in range(2))
+        _, ended_s = sim.gather(repeat(first, 15, lambda: sim.now_s), repeat(second, 30, lambda: sim.now_s))
+    assert max(ended_s[number + 1] - ended_s[number] for number in range(10, 29)) < 0.015
+
+
+def test_the_renewals_of_a_client_in_a_loop_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    flags: dict[str, list[bool]] = {"ORDINARY": [], "URGENT": []}
+
+    def decode(data: bytes) -> Any:
+        attempt, timeout_ms = decode_submit(data)
+        flags[attempt.write_class.name].append(attempt.is_in_loop)
+        return attempt, timeout_ms
+
+    async def hold_and_put(store: kv.Client) -> None:
+        async with store.aio.lock("lock", ttl_s=5):
+            with monkeypatch.context() as patch:
+                patch.setattr(server, "decode_submit", decode)
+                await repeat(call_of(store, "put"), 60, float)
+
+    with simulate(seed=1, durations=Durations(disk_ms=(40, 40))) as sim:
+        sim.gather(hold_and_put(sim.connect()))
+    assert all(flags["ORDINARY"][10:])
+    assert set(flags["URGENT"]) == {False}
+
+
+def test_a_lone_caller_never_waits_although_its_repeats_are_answered_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    held: list[bool] = []
+    next_proposal = Applier.next_proposal
+
+    def propose(applier: Applier, preface: bytes | None, *, now_ms: int, is_held: bool) -> Any:
+        held.append(is_held and applier.has_queued)
+        return next_proposal(applier, preface, now_ms=now_ms, is_held=is_held)
+
+    monkeypatch.setattr(Applier, "next_proposal", propose)
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        store.put("key", 0)
+        sim.faults.drop(request=0.2)
+        for number in range(100):
+            store.put("key", number)
+    assert set(held) == {False}
+
+
+def test_a_loop_begins_after_four_prompt_operations_and_survives_one_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    flags: list[bool] = []
+
+    def decode(data: bytes) -> Any:
+        flags.append((decoded := decode_submit(data))[0].is_in_loop)
+        return decoded
+
+    with simulate(seed=1) as sim:
+        store = sim.connect()
+        store.put("key", 0)
+        monkeypatch.setattr(server, "decode_submit", decode)
+        for pause_s in (0.005, *[0] * 10, 0.005, 0.005):
+            sim.sleep(pause_s)
+            store.put("key", 0)
+    assert flags == [False] * 4 + [True] * 8 + [False]
