@@ -19,7 +19,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from raft_actors import __version__
-from tests.benchmarks import network_trials, wait_trials
+from tests.benchmarks import crowd_trials, network_trials, wait_trials
 from tests.benchmarks.against import BASE, HERE, commit_of, reached
 from tests.benchmarks.figures import short
 from tests.benchmarks.shapes.side import Turn
@@ -209,7 +209,7 @@ def run_bad_networks(
 
 
 def _in_tree(tree: Path, trial: str, *arguments: object) -> Turn:
-    script = wait_trials if trial in wait_trials.TRIALS else network_trials
+    script = next(each for each in (network_trials, wait_trials, crowd_trials) if trial in each.TRIALS)
     command = [sys.executable, "-P", str(script.__file__), trial, *map(str, arguments)]
     printed = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, text=True)
     figures: Turn = json.loads(next(line[1:] for line in printed.splitlines() if line.startswith("= ")))

@@ -46,7 +46,9 @@ class Caller:
         else:
             if (candidate, load.operation) not in self._blocking:
                 self._blocking[candidate, load.operation] = candidate.blocking(load.operation)
-            self._run = partial(blocking_loop, self._blocking[candidate, load.operation], self._first, value)
+            self._run = partial(
+                blocking_loop, self._blocking[candidate, load.operation], self._first, value, pause_s=load.pause_s
+            )
         return os.getpid()
 
     def run(self, from_s: float, until_s: float) -> tuple[list[float], float]:
@@ -60,12 +62,14 @@ class Caller:
         self._loop.run_until_complete(self._turn.aclose())
 
 
-def blocking_loop(call: Call, first: int, value: str, until_s: float) -> list[float]:
+def blocking_loop(call: Call, first: int, value: str, until_s: float, pause_s: float = 0) -> list[float]:
     """One call after the other, at least one. Returns the seconds of each."""
     latencies_s: list[float] = []
     while (began_s := time.monotonic()) < until_s or not latencies_s:
         call(key_of(first + len(latencies_s)), value)
         latencies_s.append(time.monotonic() - began_s)
+        if pause_s:
+            time.sleep(pause_s)
     return latencies_s
 
 

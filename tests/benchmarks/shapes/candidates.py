@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -49,11 +50,21 @@ class Store:
             with store.lock(f"of {os.getpid()}", timeout_s=TIMEOUT_S):
                 pass
 
+        def queue(key: str, value: str) -> None:
+            jobs.put(value)
+            with jobs.claim(timeout_s=TIMEOUT_S):
+                pass
+
+        own_key, is_put = f"of/{os.getpid()}", itertools.cycle((False, True))
+        jobs = store.queue("jobs")
         calls: dict[Operation, Call] = {
             "put": store.put,
             "get": lambda key, _: store.get(key),
             "lease get": lambda key, _: store.get(key, consistency="lease"),
             "lock": lock,
+            "mixed": lambda key, value: store.put(key, value) if next(is_put) else store.get(key),
+            "transact": lambda *_: store.transact(lambda t: t.put(own_key, t.get(own_key, 0) + 1)),
+            "queue": queue,
         }
         return calls[operation]
 

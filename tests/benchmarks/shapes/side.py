@@ -49,6 +49,8 @@ LOST_SHARE: Final = 0.05
 LEAD_S: Final = 0.05
 """Time for all callers to get their order, so that they begin together."""
 POLL_S: Final = 0.1
+FIRST_S, SETTLING_S, LATER_S = 3.0, 6.0, 3.0
+"""The three parts of a turn that measures the callers' start."""
 START_TIMEOUT_S: Final = 300.0
 FILL_KEYS: Final = 5000
 """Keys in one `put_many`."""
@@ -79,7 +81,7 @@ class Side:
     def prepare(self, shape: Shape, keys: int) -> str | None:
         """Start what the shape needs; the store `large` gets `keys` keys. Returns a remark for the reader, if any."""
         self._work = shape.work
-        self._keep_callers(shape.work.processes if isinstance(shape.work, Load) else 0)
+        self._keep_callers(shape.work.processes if isinstance(shape.work, Load) and not shape.work.is_start else 0)
         if shape.store != self._name:
             self._change_store(shape.store, keys if shape.store == "large" else KEYS)
         if isinstance(shape.work, Load) and shape.work.operation == "lease get" and not self._has_lease_reads():
@@ -136,6 +138,8 @@ class Side:
                 return listing.turn(str(self._name))
             case "restart":
                 return self._restart()
+            case Load(is_start=True):
+                return self._callers_start()
         if self._work.operation in ("get", "lease get") and candidate not in self._filled:
             self._filled.add(candidate)
             put = self._candidates[candidate].blocking("put")
@@ -209,6 +213,17 @@ class Side:
         turn = summary(latencies_s, max(ended_s for _, ended_s in runs) - from_s, used_s)
         # For a lone put, each call above one is a repeat. Other systems call none of our servers.
         return turn | {"calls_per_put": (self._submit_count() - submit_count) / len(latencies_s) or 1}
+
+    def _callers_start(self) -> Turn:
+        """The callers have connected, and have made no call. A new store has no relay."""
+        self._keep_callers(0)
+        self._change_store(self._name or "far", KEYS)
+        self._keep_callers(self._work.processes)
+        store = self._candidates[STORE]
+        ray.get([each.begin_turn.remote(store, self._work) for each in self._callers])
+        wait_until_calm()
+        first, _, later = (self._load(store, seconds)["per_s"] for seconds in (FIRST_S, SETTLING_S, LATER_S))
+        return {"first_per_s": first, "later_per_s": later, "start_share": first / later}
 
     def _submit_count(self) -> int:
         """How many calls with writes the store's servers have answered."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
+Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "mixed", "transact", "queue"]
 Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart", "listing", "help"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "lossy", "quiet", "large", "states"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
@@ -34,6 +34,10 @@ class Load:
     value_bytes: int = 100
     is_one_key: bool = False
     """Whether all coroutines write the same key."""
+    pause_s: float = 0
+    """How long a blocking caller thinks after each call."""
+    is_start: bool = False
+    """Whether each turn has a new store and new callers, and compares their first seconds with their later ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,4 +106,4 @@ SHAPES: Final = {
 
 def gain(measure: str, ours: float, theirs: float) -> float:
     """How many times better `ours` is: a rate is better if higher, all else if lower."""
-    return ours / theirs if measure == "per_s" else theirs / ours
+    return ours / theirs if measure in ("per_s", "rate") else theirs / ours

@@ -24,7 +24,7 @@ from raft_actors import __version__
 from raft_actors.kv.cli.demo_setup import fresh_directory
 from tests.benchmarks.figures import machine
 from tests.benchmarks.shapes.side import STORE, Turn
-from tests.benchmarks.shapes.table import SHAPES, Load
+from tests.benchmarks.shapes.table import SHAPES, Load, Shape
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
 SIDE: Final = (sys.executable, "-m", "tests.benchmarks.shapes.side")
@@ -172,17 +172,21 @@ def call_each(sides: Collection[SideProcess], method: str, *arguments: object) -
 
 
 def measure(
-    name: str, contenders: Mapping[str, Contender], size: Size, say: Callable[[str], object]
+    name: str,
+    contenders: Mapping[str, Contender],
+    size: Size,
+    say: Callable[[str], object],
+    shapes: Mapping[str, Shape] = SHAPES,
 ) -> dict[str, list[Turn]]:
     """The turns of one shape, by contender. A first turn of each warms it up, and does not count."""
-    shape = SHAPES[name]
+    shape = shapes[name]
     sides = list(dict.fromkeys(contender.side for contender in contenders.values()))
     for side in sides:
         side.send("prepare", shape, size.keys)
     for side in sides:
         if (remark := side.receive()) is not None:
             say(f"{name}, {side.name}: {remark}")
-    if isinstance(shape.work, Load) or shape.work in ("first contact", "listing"):
+    if (isinstance(shape.work, Load) and not shape.work.is_start) or shape.work in ("first contact", "listing"):
         is_relayed = shape.store == "far" and isinstance(shape.work, Load) and shape.work.processes > 1
         for contender in sorted(contenders.values(), key=lambda each: each.candidate == STORE):  # stores last
             contender.turn(RELAY_WARM_UP_S if is_relayed and contender.candidate == STORE else WARM_UP_S)
