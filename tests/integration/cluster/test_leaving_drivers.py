@@ -142,6 +142,7 @@ def test_a_flush_follows_the_submitted_writes(archived: Archived) -> None:
         "task",
         pytest.param("method", marks=SLOW),
         pytest.param("generator", marks=SLOW),
+        pytest.param("generator with num_returns", marks=SLOW),
         pytest.param("global", marks=SLOW),
     ],
 )
@@ -157,6 +158,10 @@ def test_a_task_returns_after_its_submitted_writes(archived: Archived, caller: s
         return submit(kv.connect(name, timeout_s=PATIENCE_S))
 
     def generator() -> Iterator[bool]:
+        yield task()
+
+    def two_results() -> Iterator[bool]:
+        yield True
         yield task()
 
     def with_global() -> bool | None:
@@ -176,6 +181,8 @@ def test_a_task_returns_after_its_submitted_writes(archived: Archived, caller: s
             was_unfinished = ray.get(writer.method.remote(), timeout=PATIENCE_S)
         elif caller == "generator":
             (was_unfinished,) = ray.get(list(ray.remote(generator).remote()), timeout=PATIENCE_S)
+        elif caller == "generator with num_returns":
+            _, was_unfinished = ray.get(ray.remote(num_returns=2)(two_results).remote(), timeout=PATIENCE_S)
         else:
             remote, was_unfinished = ray.remote(task if caller == "task" else with_global), None
             while was_unfinished is None:
