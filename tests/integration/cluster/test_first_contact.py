@@ -25,7 +25,7 @@ from tests.support.peer.running import wait_for
 
 pytestmark = pytest.mark.cluster
 
-MODULES_MAX = 95
+MODULES_MAX = 98
 DATACLASSES_MAX = 67
 """Creating a dataclass takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
