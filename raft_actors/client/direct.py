@@ -22,9 +22,8 @@ This module has no retries, error handling, threads, clocks or locks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import count, cycle
-from typing import Final
+from typing import Final, NamedTuple
 
 from raft_actors.client import outcomes
 from raft_actors.client.operation import Operation, OperationKind, OperationReport, PendingBatch, Result
@@ -56,8 +55,7 @@ _REVOKED: Final = FastPathState(-1)
 """The successor that ends a chain."""
 
 
-@dataclass(slots=True)
-class DirectSuccess:
+class DirectSuccess(NamedTuple):
     """Like `EndedOperations`, but it builds the report on demand, because most operations have no observer."""
 
     results: dict[Operation, Result]

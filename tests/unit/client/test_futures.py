@@ -48,7 +48,8 @@ class RendezvousLock:
 
 def test_two_threads_can_wait_for_a_mix_of_client_and_standard_futures() -> None:
     """`concurrent.futures` locks futures in the order of their ids, so no two futures may share a lock."""
-    futures: list[Future[bytes]] = sorted([pending() if number % 2 else Future() for number in range(100)], key=id)
+    # The two classes differ in size, so their addresses alternate only from one of the allocator's pools to the next.
+    futures: list[Future[bytes]] = sorted([pending() if number % 2 else Future() for number in range(10_000)], key=id)
     below = next(each for each in futures if isinstance(each, DecodedFuture))
     common = next(each for each in futures[futures.index(below) :] if not isinstance(each, DecodedFuture))
     above = next(each for each in futures[futures.index(common) :] if isinstance(each, DecodedFuture))
