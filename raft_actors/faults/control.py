@@ -320,7 +320,7 @@ class Faults(RuleBuilder[str | None], Closing):
 
     @checked(stop_ms=MILLISECONDS, run_ms=MILLISECONDS, for_s=DURATION)
     def slow(
-        self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: Only | None = None, for_s: float = FOR_S
+        self, node: Node, *, stop_ms: float = 50, run_ms: float = 50, only: Only | None = None, for_s: float = FOR_S
     ) -> None:
         """Imitates a busy machine: keeps stopping and resuming the processes, until `end_slow` or for `for_s` seconds.
 

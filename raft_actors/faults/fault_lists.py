@@ -133,7 +133,7 @@ class _Translator(RuleBuilder[ListedFault]):
         return self._do("last", [node], only, ("pause", self._fault.length_s, only))
 
     @checked(stop_ms=MILLISECONDS, run_ms=MILLISECONDS)
-    def slow(self, node: Node, *, stop_ms: int = 50, run_ms: int = 50, only: str | None = None) -> ListedFault:
+    def slow(self, node: Node, *, stop_ms: float = 50, run_ms: float = 50, only: str | None = None) -> ListedFault:
         return self._do("last", [node], only, ("slow", self._fault.length_s, only, stop_ms, run_ms))
 
     def _do(self, action: str, nodes: Sequence[Node], only: str | None, arguments: tuple[Any, ...]) -> ListedFault:

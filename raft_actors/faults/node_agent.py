@@ -193,7 +193,7 @@ class NodeAgent:
         """Sends SIGSTOP, for at most `for_s` seconds. Returns the nanoseconds since the first process stopped."""
         return self._begin_run_fault(partial(self._active.pause, for_s=for_s), pids)
 
-    def slow(self, for_s: float, stop_ms: int, run_ms: int, *pids: int) -> int:
+    def slow(self, for_s: float, stop_ms: float, run_ms: float, *pids: int) -> int:
         """Keeps stopping and resuming the processes, like a busy machine. Returns like `stop`, once each stops."""
 
         def begin(subject: str, process: psutil.Process) -> None:

@@ -198,7 +198,7 @@ def _require_targets(outline: Outline, sim: Simulation[Any]) -> None:
         raise ConfigError(
             f"an object of sim.outside is or holds a {kind.__module__}.{kind.__qualname__}, whose changes explore "
             "cannot see, so no kill would follow them: let a list or a dict stand for it, or wrap it in a class whose "
-            "__getstate__ returns its content"
+            "__getstate__ returns its content. Keep a path that is only data as str(path)"
         )
     for task, place in outline.missed_crash_points.items():
         if task not in outline.drivers:

@@ -12,7 +12,7 @@ import traceback
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import PurePath
+from pathlib import Path
 from types import FrameType, MappingProxyType
 from typing import Any, Final
 
@@ -36,7 +36,7 @@ class _OutsideWorld(Variables):
 
     def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
         if str(kind.__module__).partition(".")[0] not in STATELESS:
-            if not issubclass(kind, PurePath):  # its state is on the disk
+            if not issubclass(kind, Path):  # its state is on the disk
                 with suppress(Exception):
                     return list(thing.items()) if kind is MappingProxyType else pickled_parts(thing)
             self.unreadable = self.unreadable or kind

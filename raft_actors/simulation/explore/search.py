@@ -90,7 +90,7 @@ def explore(
             a Ray call is outside a task, or is not simulated. Or Ray's tasks and actors neither call the store nor end
             a call before `heal`. Or a task changes its argument, its closure or a variable of your module that
             `sim.outside` has not wrapped, or changes the outside world twice without waiting. Or an outside object
-            hides its changes, as a file does.
+            hides its changes, as a file does. Or the scenario fails with `batch_writes=False`.
     """
     __tracebackhide__ = True  # pytest then shows the user's line
     runs, seed = plain(runs), plain(seed)
@@ -125,7 +125,11 @@ def _search(
         # On Ray a write may leave while its task computes, but here computing takes no time, so it needs this run.
         second, unbatched = first_run(replace(calm, options={**calm.options, "batch_writes": False}), AppliedCommands())
         if second.error is not None:
-            raise _counterexample(second, 0, second, unbatched.length_s, record_dir, show)
+            raise ConfigError(  # no counterexample, because this run is slower than a real client
+                f"the scenario fails with simulate(batch_writes=False), which explore needs for the crash points "
+                f"between writes ({type(second.error).__name__}: {second.error}). There each write ends before the "
+                "next begins: lengthen your timeouts, or make fewer writes"
+            ) from second.error
         if unbatched.crash_points.keys() != outline.crash_points.keys():
             calm_runs.append((replace(second.trial, calm_s=second.ended_s), unbatched))
     crashes, others = crash_trials(*calm_runs), trials(*calm_runs[0])

@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 from ray.exceptions import WorkerCrashedError
 from ray.remote_function import RemoteFunction
 
+from raft_actors.client.submitted import finish_task
 from raft_actors.cluster.caller.group import AsyncGroup, Group
 from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.kv.client import AsyncClient, Client
@@ -153,6 +154,8 @@ class SimulatedTask:
         value, error = None, None
         try:
             value = self._call(process)
+            if not (self.is_plain or self.is_remote):
+                finish_task(is_method=True)  # a function with `@ray.remote` waits for its submitted writes, as on Ray
             if process.ray.outside and not self.is_remote:  # as before a reply, a kill can follow the last change
                 process.wait_until(None, RETURN_S)
         except BaseException as failure:

@@ -30,8 +30,8 @@ from raft_actors.simulation.threads import this_thread
 
 CHANGED: Final = (
     "a task has changed {}, which survives a crash only in a simulation: change a copy, keep that state in an actor, "
-    "or get it from a function with functools.cache. If it stands for the outside world, pass the object or its module "
-    "to sim.outside"
+    "or get it from a module's function with functools.cache. If it stands for the outside world, or a driver collects "
+    "results in it, pass the object or its module to sim.outside"
 )
 FUNCTION_ATTRIBUTES: Final = ("__func__", "fget", "fset")
 """Where a static method, a class method and a property keep their functions."""
@@ -129,6 +129,9 @@ class Variables(pickle.Pickler):
 
     def _state_of_object(self, thing: Any, kind: type) -> list[Any]:
         package = str(kind.__module__).partition(".")[0]
+        if issubclass(kind, getattr(sys.modules.get("sqlite3"), "Connection", ())):  # it cannot be pickled
+            with suppress(Exception):  # it may be closed
+                return [id(thing), thing.total_changes]
         is_container = issubclass(kind, Collection) and package not in ("ray", "raft_actors")
         if is_container or package in sys.stdlib_module_names or is_users(kind):
             with suppress(Exception):

@@ -241,3 +241,50 @@ class TestOutside:
 
         with pytest.raises(Counterexample, match="paid twice"):
             explore(scenario, members=1, runs=6)
+
+
+def test_a_database_in_a_closure_is_rejected() -> None:
+    def scenario(sim: Sim) -> None:
+        with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+            database.execute("create table paid (amount)")
+
+            def pay() -> None:
+                kv.connect(timeout_s=None).get("order")
+                database.execute("insert into paid values (5)")
+
+            sim.gather(sim.task(pay))
+
+    with pytest.raises(ConfigError, match="closure"):
+        explore(scenario, runs=2, members=1)
+
+
+def test_a_remote_function_as_a_task_waits_for_its_submitted_writes() -> None:
+    @ray.remote
+    def work() -> None:
+        store = kv.connect(timeout_s=None)
+        store.get("result")
+        store.submit_put("result", 1)
+
+    def scenario(sim: Sim) -> None:
+        store = sim.connect()
+        store.get("result")
+        sim.gather(sim.task(work))
+        sim.faults.heal()
+        assert store.get("result") == 1
+
+    assert explore(scenario, runs=4, members=1)["crash_points_tried"] > 0
+
+
+def test_a_timeout_that_only_batches_meet_is_no_counterexample() -> None:
+    def explore_with(timeout_s: float) -> object:
+        async def work() -> None:
+            store = kv.connect(timeout_s=None).aio
+            await store.get("a")
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(*(store.put(f"key/{number}", number) for number in range(40)))
+
+        return explore(lambda sim: sim.gather(sim.task(work)), runs=1)
+
+    with pytest.raises(ConfigError, match=r"batch_writes=False.*TimeoutError.*lengthen your timeouts"):
+        explore_with(0.05)
+    assert explore_with(60)
