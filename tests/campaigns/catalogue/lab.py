@@ -201,10 +201,10 @@ class Lab(ABC):
 
     # -- what follows -------------------------------------------------------------------------------------------------
 
-    def until[T](self, look: Callable[[], T], within_s: float, what: str) -> T:
+    def until[T](self, condition: Callable[[], T], within_s: float, what: str) -> T:
         """Polls until the result is true, and returns it. Fails after `within_s`."""
         deadline_s = self.now_s() + within_s
-        while not (found := look()):
+        while not (found := condition()):
             assert self.now_s() < deadline_s, f"not within {within_s:g} s: {what}"
             self.sleep(POLL_S)
         return found

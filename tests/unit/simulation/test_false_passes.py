@@ -141,7 +141,7 @@ def with_local_class(state: dict[str, int]) -> Callable[[], None]:
     return lambda: Worker().work()
 
 
-def look_at(scenario: Callable[[Sim], object]) -> None:
+def run_without_faults(scenario: Callable[[Sim], object]) -> None:
     """Makes only the first run, which must pass."""
     assert first_run(Trial(scenario=scenario, seed=0, options={"members": 1}), AppliedCommands())[0].error is None
 
@@ -161,10 +161,10 @@ class TestClosures:
     )
     def test_a_change_is_rejected(self, make: Any) -> None:
         with pytest.raises(ConfigError, match=r"closure or the partial of the task 'task-1',.*sim\.outside"):
-            look_at(lambda sim: sim.gather(sim.task(make({}))))
+            run_without_faults(lambda sim: sim.gather(sim.task(make({}))))
 
     def test_the_advice_is_accepted(self) -> None:
-        look_at(lambda sim: sim.gather(sim.task(functools.partial(order, sim.outside({})))))
+        run_without_faults(lambda sim: sim.gather(sim.task(functools.partial(order, sim.outside({})))))
 
     def test_a_change_that_only_follows_a_kill_is_rejected(self) -> None:
         def scenario(sim: Sim) -> None:
@@ -222,9 +222,11 @@ class TestOutside:
             things = {"Connection": database, "TextIOWrapper": file, "Path": path, "str": str(path)}
             thing = (things | {"SimpleQueue": queue.SimpleQueue(), "part": SimpleNamespace(files=[file])})[kind]
             with pytest.raises(ConfigError, match=rf"holds a \S*{kind.replace('part', 'Wrapper')}, .*__getstate__"):
-                look_at(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: order({})))))
+                run_without_faults(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: order({})))))
             if kind == "Connection":
-                look_at(lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: (ray.put(1), order({}))))))
+                run_without_faults(
+                    lambda sim: (sim.outside(thing), sim.gather(sim.task(lambda: (ray.put(1), order({})))))
+                )
 
     def test_the_advice_finds_the_bug_and_locks_do_no_harm(self) -> None:
         def pay(ledger: Ledger) -> None:
