@@ -7,6 +7,8 @@ import pytest
 from tests.benchmarks import network_trials
 from tests.benchmarks.bad_networks import target_rows
 
+pytestmark = pytest.mark.cpu_only
+
 
 def test_a_higher_rate_and_a_lower_latency_are_better_and_a_failure_misses_the_target() -> None:
     rows = target_rows(

@@ -23,7 +23,7 @@ from raft_actors.application import applier
 from raft_actors.client import sender, shedding
 from raft_actors.client.limits import ClientLimits
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 LARGE = bytes(5_000)
 SLOW_MS = (250, 350)

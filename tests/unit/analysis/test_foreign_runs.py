@@ -22,6 +22,8 @@ from raft_actors.analysis.plots.figures import without_pyplot
 from raft_actors.recording.schema import FRAMES, ColumnType, RawValue, Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 
+pytestmark = pytest.mark.cpu_only
+
 FOREIGN = "\x1b[31mred\x9b\u202e\rand\nOK: forged"
 """An escape sequence, its 8-bit form, a change of the writing direction, and two line ends."""
 

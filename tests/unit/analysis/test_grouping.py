@@ -18,6 +18,8 @@ from raft_actors.errors import Timeout
 from raft_actors.recording.schema import FRAMES
 from tests.support.analysis.runs import legend_of
 
+pytestmark = pytest.mark.cpu_only
+
 SHARES = [0, 0.01, 0.02, 0.05, 0.1, 0.2]
 
 

@@ -18,6 +18,8 @@ from tests.support.analysis.runs import op, run_of
 from tests.support.application.builders import Journal
 from tests.support.repository.sources import ROOT
 
+pytestmark = pytest.mark.cpu_only
+
 
 def explained(run: analysis.Run) -> pd.DataFrame:
     table = analysis.explain(run)

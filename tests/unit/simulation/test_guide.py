@@ -17,7 +17,7 @@ from raft_actors.simulation.explore.trial import Trial
 from tests.support.repository.blocks import DOCS, README, TOUR, blocks, each_block
 from tests.support.simulation.no_real_ray import allow_ray_init
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cpu_only, pytest.mark.long]
 
 SIMULATION = DOCS / "guide" / "simulation.md"
 FINDING_BUGS = DOCS / "guide" / "finding-bugs.md"

@@ -25,6 +25,8 @@ from raft_actors.kv.cli.bench_results import PLOTTED
 from tests.support.analysis.runs import points_of
 from tests.support.application.builders import Journal
 
+pytestmark = pytest.mark.cpu_only
+
 
 async def call_for_ever(store: kv.AsyncClient, op: str = "put") -> None:
     for number in count():
