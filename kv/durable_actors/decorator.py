@@ -108,6 +108,11 @@ def durable(
 
     Async methods overlap as in the plain class, and sync methods run one at a time. Subclasses are durable too.
 
+    Every method that a caller or a compiled graph invokes is a call, including special methods. Inside the process, the
+    only operators that are calls are `obj()`, `obj[key]` and `next(obj)`. Static and class methods save nothing, and by
+    default are not retried if they yield. Ray's `repr` and truth test of the actor never commit or raise. An object
+    with `__slots__` has a generated subclass as its type outside its methods, so test it with `isinstance`.
+
     Args:
         store: The store's name.
         key: The name under which the state is stored, or a function that computes this name from the constructor's
@@ -210,6 +215,10 @@ def once[F: Callable[..., Any]](*, by: str) -> Callable[[F], F]:
 
     Like an `exclusive` method, the method runs alone.
 
+    The ids are kept in a full store too, where they may use the overdraft. A call whose id does not fit even there
+    raises `StoreFull`, and has no effect. An id without its result takes about 11 bytes of the quota and 19 bytes of
+    the object's memory, and a start reads all such ids.
+
     Args:
         by: The argument's name. Its value is a str, an int or a UUID. Different methods may use the same value
             independently.
@@ -277,11 +286,15 @@ def resumable[F: Callable[..., Any]](method: F) -> F:
     repair in `__setstate__` the counts, slots and flags that an unfinished call leaves behind.
 
     In a sync method, the outermost `with kv.atomic(self):` block commits at its end. If the actor has `max_concurrency`
-    and no async method, waiting calls run there, unless one of the actor's `threading` locks is held.
+    and no async method, waiting calls run there, unless one of the actor's `threading` locks is held. The block may be
+    in a helper method, but does not commit inside a nested `once` or `exclusive` method.
 
     On a generator, the decorator promises that a second run yields the same items. After a crash the generator then
     runs again, and Ray leaves out the items that the caller already has. A generator that has committed a change still
     raises `Interrupted`.
+
+    A retry of a call that is still running waits for it. A call cannot resume within its process, and raises
+    `Interrupted`, if its arguments exceed 16 MiB and hold a mutable object other than a plain list, dict or set.
 
     Args:
         method: A method of a `durable` class. The decorator has no effect when another method invokes this one.
@@ -370,6 +383,9 @@ def send(method: object, /, *args: Any, delay_s: float = 0, timer: str | None = 
     that method's uncommitted changes are undone. What `__init__` or `__setstate__` sends is sent only at the start that
     creates the state, except that a named timer which `__init__` sets to a further method is set once at the next load.
     A thread of the actor sends to an entity from inside `with kv.atomic(self):`.
+
+    This function checks that the target's collection and method exist. If the store does not answer that check within
+    5 s, the message is sent unchecked, and `raft-kv doctor` names a wrong target later.
 
     Args:
         method: A method of `self`, or of an entity in the same store. It is neither a generator nor `resumable`.

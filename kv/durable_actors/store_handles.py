@@ -9,6 +9,8 @@ name, because the lease's id means nothing in another store.
 
 Releases up to 2.1 saved every handle with its store's name. If such an *old handle* names another store, no load can
 tell whether the state has moved, or the program means that store. So the handle keeps its store, and loads warn of it.
+
+Handles of other stores and of Ray actors, and store names in the user's code, keep their targets.
 """
 
 from __future__ import annotations

@@ -51,6 +51,8 @@ class Table[K, V](MutableMapping[K, V]):
     - Another attribute or a `kv.List` may hold a whole entry, as after `self.current = self.tasks[key]`. If an
       attribute holds only a mutable part of an entry, the call raises `TypeMismatch`.
 
+    A table or `kv.List` inside an entry causes a warning, because each use pickles it whole.
+
     Example:
         @kv.durable
         class Tracker:

@@ -7,6 +7,10 @@ class has which function. This file imports none of the libraries.
 A function that ends in `_rule` is asked once for each class, and returns such a function, or None for a class that
 needs none. A result `make, arguments, state, None, None, fill` means: the load calls `make(*arguments)`, and then
 `fill(obj, state)`. stored_names.py has those functions.
+
+In a durable state, a MuJoCo environment of Gymnasium continues its episode, and an environment whose simulation cannot
+be pickled is rejected. So is an `rtree.Index`, which would come back empty, and a writable view of a mapped file,
+because the file is not part of the commit. A read-only map is saved as a copy.
 """
 
 from __future__ import annotations

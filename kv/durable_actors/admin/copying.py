@@ -83,6 +83,8 @@ def copy_durable(store: Client, source: str, target: str, *, from_store: Client 
     The messages that the source has sent to itself, such as its timers, replace those of the target. A running actor
     that has never had such a message finds them at its next call. A copy undoes no message that was already delivered.
 
+    The source's own messages must fit in one commit.
+
     Args:
         store: A client of the store that gets the copy.
         source: The key of the state to copy, as `list_durable` shows it.

@@ -15,6 +15,10 @@ hosts. The listing has one row for each collection, however many entities the co
 
 `listed_collections` reads the collection's plan, which is the key that names its hosts, and the status that each host
 has written (collection_keys.py).
+
+A collection's row has the status of its worst host. Listed singly, an entity is "unknown" if its host is silent for 3
+s. A new actor with the same key counts its restarts from 0. The time of the last commit ignores restarts and reads, but
+a stream or write-behind can commit without a change.
 """
 
 from __future__ import annotations

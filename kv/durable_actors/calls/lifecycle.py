@@ -17,6 +17,9 @@ durable actor's first build, in its constructor. Restarts and failed starts are 
 The builder raises two errors of its own. `StateRejected`: the stored state is another job's, or newer than the class.
 `ClassFailed`: a wrapper around the error of the user's `__init__` or `__setstate__`. An error that several calls get is
 raised through `own_copy`, so that those calls share no traceback.
+
+When the process exits for its resources, Ray restarts the actor about a second later, and calls without retries fail as
+in a crash.
 """
 
 from __future__ import annotations

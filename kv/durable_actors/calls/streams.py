@@ -8,6 +8,20 @@ Suppose that a method yields a model's tokens, and its process dies after three 
 the caller would get the rest of another answer. So the first item waits for the commit of a *partial* record, which
 says that the call has begun and not ended. That holds even if the stream has changed nothing. A retry that finds a
 record raises `Interrupted`.
+
+Further rules of a stream:
+
+- No other call runs at a `yield` while a sync generator holds a lock.
+- A generator that another method iterates over is part of that method's call. A method that returns a generator,
+  instead of yielding, raises `InvalidArgument`.
+- A stream without changes commits before its first item and at its end. After a crash, Ray may drop unfetched items.
+- If a full store rejects the stream's change, it raises `StoreFull`, or `Interrupted` if an earlier change was
+  committed.
+- With `kv.resumable` or `kv.stale`, a stream that has changed nothing takes no commit, runs again after a crash, and
+  raises `Conflict` if the actor reloads its state.
+- The caller can get items of two runs in three cases: the second run of such a stream differs from the first,
+  `retry_exceptions` retries the stream, or a crash follows a deletion or a copy in mid-stream. In the last case, a sync
+  actor whose new process is the first to load the replaced state raises `Interrupted` instead.
 """
 
 from __future__ import annotations

@@ -13,6 +13,10 @@ new work just as the thread finds it idle. The order of these steps ensures that
 
 If the object adds itself after the removal, the next round checks it. Otherwise the work was recorded before the
 removal, and this round finds it.
+
+The warnings come once for each method and process. A long call causes none if its method is a generator, or has
+`kv.once` or `kv.exclusive`. A task or thread causes none if the class has `__setstate__`, because that method may
+restart it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The `raft-kv` commands that show, copy and delete the stored state of durable actors, and repair their messages."""
+"""The `raft-kv` commands that show, copy and delete the stored state of durable actors, and repair their messages.
+
+In the table of `raft-kv actor`, an object that two attributes share counts for one of them, and a state that is no dict
+is one row, `__state__`. Of an entity's unsaved attributes, only the transient ones are shown.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 There are two sources, and neither needs the actors to answer. `start_findings` reads the restarts that the actors have
 reported to Ray's head, and finds crash loops and failed loads. `stored_findings` reads what the actors have written
 to the store: their warnings, which release they run, and the messages that have failed or cannot be delivered.
+
+A crash loop is a `PROBLEM`, and drops to a `RISK` if the actor is dead, or has not restarted for three minutes. A
+failed load is a `PROBLEM` until a load succeeds, or a `RISK` for a day if the actor is dead. For entities, each host
+reports its last failed load of the past hour, and a message is overdue after a minute.
 """
 
 from __future__ import annotations

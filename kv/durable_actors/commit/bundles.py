@@ -23,6 +23,10 @@ A full store still takes a commit that does not grow the state, out of the *over
 
 The file has three sections: reading bundles, the rules for which paths share a bundle, and writing (`Bundles`).
 `Changes` is a dict of new values, in which `MISSING` stands for a removal.
+
+In a full store, a value that compresses worse can raise `StoreFull`, even if it replaces a text of the same length, or
+is appended to a `kv.List` that has reached its `maxlen`. Removals still work. The quota and `size_bytes` count
+compressed bytes, whereas the sizes of attributes and the metrics count uncompressed ones.
 """
 
 from __future__ import annotations

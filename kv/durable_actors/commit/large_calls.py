@@ -7,6 +7,10 @@ calls whose results may be large need a hash, because Ray sends a small result d
 
 The hashes are split into numbered *pages* of `PAGE_CALLS` hashes. Each page has its own key, so that a commit need not
 write the older hashes again.
+
+For example, a node dies with 24 unfetched results of 1 MiB. With the default `keep_bytes`, 15 are still stored, and the
+other nine calls raise `Interrupted`. A stream's lost item raises that too, or Ray's
+`StreamingGeneratorReplayInconsistentError`. A call that changed nothing runs again.
 """
 
 from __future__ import annotations

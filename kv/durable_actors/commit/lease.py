@@ -18,6 +18,10 @@ A process that takes a head waits the full time, even if the previous holder is 
 
 A deletion or a copy of the state waits in the same way, after writing a mark into the head (outside.py). So does a
 restore of the whole store (raft_actors/cluster/restore/restorer.py).
+
+Two cases fall outside this argument. A process of release 1.x does not wait, so an actor that it replaces may answer a
+stale read. And an actor on a machine whose clocks all stop while it sleeps takes no lease, and asks the store for each
+call.
 """
 
 from __future__ import annotations

@@ -30,6 +30,9 @@ Time here is the actor's *age*: the sum of the times for which the actor's proce
 instance counts up to its last record. Suppose that the first instance commits a record after 50 s, crashes after 70 s,
 and is restarted a day later. The second instance begins at the age of 50 s. So no wall clocks are compared, and time in
 which the actor was down does not count. The `keep_` names are arguments of `@kv.durable` (settings.py).
+
+A result that holds an `ObjectRef` or cannot be pickled is not stored. A full store keeps no new results, and of the new
+task ids it keeps only the last `FALLBACK_HASHES_MAX` for certain.
 """
 
 from __future__ import annotations

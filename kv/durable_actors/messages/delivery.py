@@ -35,6 +35,10 @@ A failed message runs again only if an operator repeats it. "One more attempt" i
 
 `deliver` is the entry point. `_Delivery` makes the call on the target, and `_Run` takes the three steps inside that
 call. docs/internals/design/entities.md has the safety argument.
+
+`SystemExit(1)` and the like count as changes that cannot be committed. Whatever a thread changes during the method
+counts as the method's change. A failed message that has repeated a `kv.once` id should be removed, because its call has
+taken effect. After a crash, the method may run again under another task id.
 """
 
 from __future__ import annotations

@@ -14,6 +14,10 @@ An `asyncio.Lock` does not record its holder, so the holder has to be inferred:
 3. `_is_deadlock` decides whether that wait can end. It tries the certain signs first, and guesses only without any.
 
 If these steps miss a deadlock, blocked_calls.py still warns when other calls wait for the message.
+
+The method is cancelled even if its wait has a timeout, and never runs if the lock is never free. A lock in an attribute
+may be taken in any way. Other locks need `async with`, and so does a lock for which the message's own tasks or several
+entities compete. A wait for a transient lock that a finished call has left acquired never ends.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Ray copies small arguments into the actor's description. It puts a large argumen
 instead, and frees that object when the first `__init__` returns. A restart would then fail. So the process that creates
 the actor calls `ray.put` for such arguments itself (`put_large`), and holds on to the references (`keep`) until the
 actor is dead, or the creator shuts Ray down.
+
+So Ray's warning about such arguments does not apply, unless the actor is detached. A detached actor outlives its
+creator, and Ray 2.60 then cannot restart it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ The next process learns the groups' ids from the crash history, a note on Ray's 
 that is not detached is noted there as soon as `__init__` has made it, and only noted groups are ever removed. So a
 group that a method has made stays, and so does a detached one. If the history is lost, or the process dies between
 Ray's answer and the note, a group is left over until the actor ends.
+
+Ray 2.61 itself removes all undetached groups of a detached actor or host that restarts. An entity's groups are never
+removed here, because other entities may share them. The entity keeps its group in a transient attribute, and removes it
+in `__ray_shutdown__`.
 """
 
 from __future__ import annotations

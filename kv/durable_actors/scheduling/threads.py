@@ -6,6 +6,13 @@ thread of the process, and reports those whose target, arguments or attributes l
 
 Each dirty check calls `poll`. While such a thread runs, commit/live.py schedules further dirty checks, which save the
 thread's changes. `starters` serves the warning about a thread that outlives its call (calls/watchdog.py).
+
+A change by a thread or by a callback of the event loop belongs to a call only if a method of the actor makes it.
+`asyncio.to_thread` shows which call that is. With `run_in_executor` or `Thread`, the change belongs to every open call.
+
+A thread's change outside `kv.atomic` causes a warning. If the thread neither runs a method nor was given `self`, its
+change goes unnoticed until the next call saves it. If it resizes a container while a call pickles that container, the
+call raises `TypeMismatch`.
 """
 
 from __future__ import annotations

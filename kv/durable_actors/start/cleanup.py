@@ -6,6 +6,9 @@ again. So an unnamed actor that starts asks Ray about the others, and deletes th
 
 A durable class can also be instantiated as an ordinary object, outside Ray. If such an object has no key, its state is
 deleted when the object is garbage collected, or when the program ends (`delete_with`).
+
+Such an object may be one of `Actor.__ray_metadata__.modified_class`, as in some unit tests, and then needs a store too.
+The state of an unnamed actor of another cluster is deleted like that of a dead one.
 """
 
 from __future__ import annotations

@@ -28,6 +28,10 @@ The history also carries three unrelated facts to the next process:
   (process/placement_groups.py).
 
 `Process.write_history` keeps the history on Ray's head node, and may lose it. No saved state depends on the history.
+
+Static methods and `__ray_call__` can be poison calls too. The first death counts even if the call was only waiting. A
+resumable call resets its count at each committed change, and raises `Interrupted` at the limit. The pause before a
+start is 1 s at first, and doubles while the actor answers no call.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ first compares reference counts, and searches the whole process only if a part h
 installing.py runs the check, at the first start and after a load. The walk is `reachable(roots, actor)`, which yields
 all that the roots refer to. It never enters the actor, because a holder that goes through `self` sees the loaded state.
 It does not enter the ids in `skipped` or the classes in `leaves` either.
+
+The check misses sharing that pickle does not see, and a transient `numpy()` of a saved tensor. At a restart, a thread
+that holds a replaced object causes only a warning, because whether it still does so depends on timing.
 """
 
 from __future__ import annotations

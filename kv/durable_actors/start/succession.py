@@ -16,6 +16,13 @@ actor, and the *head* is the key that names the one instance which may write the
 
 starting.py and loading.py call the methods in this order: `choose_key`, `admit`, `taken_over`, and after the load
 `note_ignored` and `note_start`. The argument `current` is the starting instance, with its store and its state's key.
+
+A state of another cluster, or of a release before 2.0.0, counts as another job's. Only an actor's first load checks
+this, and `raft-kv doctor` warns beforehand. Serve's replicas, and whatever a detached actor creates, belong to the job
+that started Serve or that actor.
+
+In an anonymous namespace, the key is the actor's name alone. If an actor of the same name still runs in another
+anonymous namespace, calls raise an error that asks for `key=`.
 """
 
 from __future__ import annotations

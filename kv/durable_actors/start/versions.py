@@ -13,6 +13,12 @@ the start says so (`CreatedState.differences`).
 
 If `__init__` now creates a `kv.Table` or a `kv.List` where a plain dict or list was saved, `fit` converts the saved
 one.
+
+A `kv.Table` or `kv.List` that `__init__` now creates inside another object is not converted. The saved plain container
+stays there, with a warning, until `migrate` converts it.
+
+If a class inside the state has changed, the attributes are written again at the start, and a table's entry when a call
+reads it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,18 @@ With `@kv.durable(write_behind_s=0.05)`, `add()` answers at once, and its change
 - Before the process exits, the answered calls are committed too (`before_exit`).
 
 The cause of a loss is kept in the actor's crash history (`_crashes`, start/crashes.py) until a caller has been told.
+
+If the store falls behind, even a `kv.stale` call waits. A new call then raises `Timeout` after `timeout_s`. A call that
+has already run waits through the outage, and the actor keeps its changes. Without `max_concurrency`, the actor takes no
+other call meanwhile.
+
+These wait for a commit too: a stream's first item and its items after a change, a `kv.atomic` block that commits, every
+call while the store is too full for results, and the next call after 1 MiB of unsaved results. So does every call while
+a queue item or a message awaits its commit, because a rejection would undo that call.
+
+`ChangesLost` reaches the next new call even after a restart. The retry of a committed call is not a new call. A full
+queue normally fails only the call that enqueues. But it also undoes answered calls if background work enqueues, or if a
+method reaches a helper's `kv.enqueue` for the first time in this process.
 """
 
 from __future__ import annotations

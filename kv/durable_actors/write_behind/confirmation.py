@@ -52,6 +52,10 @@ class committed:
     The entry and the exit each make one call to the actor. The block also accepts a durable actor without write-behind.
     Like any call, the entry raises `ChangesLost` if an earlier commit has failed, and then the block does not run.
 
+    The exit commits at once. In an outage it waits, or raises `Timeout` if the block has a `timeout_s`. It also raises
+    `ChangesLost` if the actor has ended, or its state was restored or taken over. The block does not cover the value of
+    a pending `ObjectRef`.
+
     Example:
         with kv.committed(counter):
             ray.get([counter.add.remote(word) for word in words])

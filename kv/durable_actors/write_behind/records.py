@@ -3,6 +3,8 @@
 An actor recognises a retry by the call's record, and normally keeps the records of its last `keep_calls` calls
 (commit/remembered_calls.py). With write-behind, an actor may answer that many calls within two seconds. A retry that
 Ray sends later than that would find no record, and the call would run twice.
+
+So the actor keeps up to ten times `keep_calls` records for a minute.
 """
 
 from __future__ import annotations

@@ -17,6 +17,8 @@ DURABLE_PAGE = ADDONS / "durable-actors.md"
 ENTITIES_PAGE = ADDONS / "entities.md"
 """On these two pages, the blocks "py", "sh" and "output" are no part of the page's program. They are run by
 test_survives_crashes.py, test_tutorial.py, `make test-pickles` and `make test-libraries`."""
+RULES_PAGE = ADDONS / "durable-rules.md"
+"""Its blocks are tests on a store in memory, which tests/unit/testing/test_plugin.py runs."""
 SERVE_PAGE = ADDONS / "serve-tasks.md"
 """Run by `make test-libraries`."""
 FAULTS_PAGE = DOCS / "guide" / "faults.md"

@@ -13,7 +13,7 @@ import pytest
 
 from raft_actors.kv import pytest_plugin
 from raft_actors.kv.testing import memory_store
-from tests.support.repository.blocks import DOCS, blocks
+from tests.support.repository.blocks import DOCS, RULES_PAGE, blocks
 from tests.support.repository.sources import ROOT
 
 pytestmark = pytest.mark.quick
@@ -59,9 +59,10 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 
 @pytest.mark.long
 def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
-    for name, text in {"b": blocks(DOCS / "guide" / "testing.md", "python"), "c": AFTERWARDS}.items():
+    guide, rules = (blocks(page, "python") for page in (DOCS / "guide" / "testing.md", RULES_PAGE))
+    for name, text in {"a": rules, "b": guide, "c": AFTERWARDS}.items():
         (tmp_path / f"test_{name}.py").write_text(text)
-    assert "8 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")
+    assert "16 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")
 
 
 def test_loading_the_plugin_imports_nothing_heavy_and_adds_no_autouse_fixture(tmp_path: Path) -> None:

@@ -12,6 +12,10 @@ case:
 
 The entity's next `__init__` waits for step 4, for at most the class's `timeout_s`, so that two objects do
 not use one sandbox. No stored state depends on steps 2 to 4.
+
+A sync hook runs in a thread. A hook that raises or exceeds `timeout_s` is logged. Step 4 spares `__del__`, and for a
+class with `__slots__` it needs `__weakref__`. The object is then freed at once. It needs Python's cycle collector only
+if an attribute refers back to it, and sometimes after an error of the store.
 """
 
 from __future__ import annotations

@@ -29,6 +29,11 @@ anyway are examined, the *used* entries, and no table is scanned.
 
 The dirty check first calls `repeated_parts`, a quick test of whether entries share anything with each other, and then
 `find_aliases`. There `_AliasSearch` handles the first two of the four cases, and `_SharingAmongEntries` the last two.
+
+The search misses a part inside a pandas frame (except its arrays, in pandas 2 without copy-on-write), a part that
+`__getstate__` converts, and the data behind a frame or `MappingProxyType` in an entry. A change through such a part is
+saved only when a call takes the entry again. The same holds for a part that a transient attribute, a thread or a
+background task has kept, even if it later passes that part to a saved attribute.
 """
 
 from __future__ import annotations

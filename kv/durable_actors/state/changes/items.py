@@ -11,6 +11,11 @@ adds two cases:
 A *part* is an object inside an item, such as the list `chunks` above. A *holder* is anything that refers to an item or
 part. The *sharers* of a part are the items that contain it. An item's *key* is its key in the table behind the list
 (lists.py), and not its position.
+
+A change through a held part is saved, with two exceptions. One is a change of the memory under an array view, a tensor
+or a frame. The other is a part with more than `SHARERS_MAX` sharers, whose change is saved only in the items that a
+call accesses. A start unpickles the items that an attribute, a table or a list shares, and the others are unpickled at
+their first use.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ into that queue.
 
 `InPlaceReducer` writes such pickles. `InPlaceLoad` reads them, and calls the object of `__init__` the *original*. A
 start calls `resolve` for each object during the load, `fill` when it installs the attributes, and `wake` at its end.
+
+An item that a thread had already taken from a queue is lost in a crash. If the restart creates threads, the queue's
+`join()` does not wait for that item.
 """
 
 from __future__ import annotations

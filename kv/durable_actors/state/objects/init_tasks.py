@@ -10,6 +10,10 @@ that holds a task of `__init__` is not saved (resources.py), but this one now ho
 So the actor notes each `cancel()`, and saves the *place* of each cancelled task, such as "task" or "tasks[1]", in a
 pseudo-attribute: an extra name (`CANCELLED`) among the saved attributes, which the user's object does not have. A
 restart cancels only the tasks in those places. Here, "task" includes the timers.
+
+Cancelling a `gather` of the task counts as cancelling the task. A timeout does not, and neither does cancelling a call
+that awaits the task. Only the very task of `__init__` counts. So a `threading.Timer` that starts its own successor
+returns at every restart, and periodic work that must stay stopped needs a timer of `kv.send`.
 """
 
 from __future__ import annotations

@@ -32,6 +32,8 @@ because they consist of locks, conditions and plain values. A permit that a thre
 does not show the `with` blocks of a running function.
 
 The file's second duty is to notice a held `threading` lock, which could cause a deadlock (`has_met_held_lock`).
+
+A call whose permit other code has released, like B above, raises `Interrupted` if the actor crashes before it ends.
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@
     a placement group of `__init__`  loads as the corresponding group of the next `__init__`
 
 reductions.py calls the `reduce_` functions, which return what a `__reduce__` method would.
+
+If another actor has taken a saved name, the load gives a stand-in, for which `==` and `ray.kill` still mean the saved
+actor (`load_named_handle` in stored_names.py). It gives the new actor's own handle in three cases: on another cluster,
+if release 2.0.0 has saved the handle, and if `__init__` has just created that actor again.
+
+A call through a dead actor's handle raises `RayActorError`, and `ray.kill` of it does nothing. An unnamed actor counts
+as dead on another cluster. A new actor, but not a restarted one, replaces a dead handle or placement group by the live
+one that `__init__` has put in the same attribute, index or key.
 """
 
 from __future__ import annotations

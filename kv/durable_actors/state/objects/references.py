@@ -11,6 +11,9 @@ A `SavedReference` holds its `ObjectRef`, and so keeps Ray from freeing the valu
 collections are weak. Only the last dirty check keeps a `SavedReference` alive: pickling adds each one to the list
 `SavedReferences.met`, and the change tracker (state/changes/) keeps those until it pickles the same attributes or table
 entry again. So Ray can free the value as soon as the state has dropped the reference.
+
+A pending reference is saved about a second after it becomes ready, once no method is running alone. A rejected commit
+loses the pending references, as a crash does. For `ray.wait`, a lost reference is ready.
 """
 
 from __future__ import annotations

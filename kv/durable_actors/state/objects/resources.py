@@ -10,6 +10,17 @@ The table of types (kinds.py) says which classes are resources. A child actor, w
 name, is a resource too, because Ray ends it with this actor's process. Other handles are saved (ray_handles.py).
 
 `ResourceAttributes` handles the first line of the example, and `rejection` the last.
+
+The resources are threads, `asyncio` tasks, executors, event loops, `threading.local`s, the metrics of
+`ray.util.metrics`, child actors, and the placement groups of `__init__`. An attribute of `__init__` is rebuilt if it
+holds a resource, or a plain list, tuple, set or dict of them, even after `del self.pool`. While it holds anything else,
+such as None, it is saved.
+
+A saved thread keeps the attributes that its subclass has added. It cannot be cancelled, so dropping one logs a warning.
+A task or future keeps its outcome if a commit has saved that, and otherwise loads as cancelled.
+
+A crash ends the children whose handles callers have. Suppose that an actor lends children from a list: a restart fills
+the list again, and a caller may then give a dead child back.
 """
 
 from __future__ import annotations

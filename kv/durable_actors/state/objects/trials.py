@@ -14,6 +14,11 @@ reference, so no placeholder would stop them. Therefore they call `require_no_tr
 For example, a saved `Widget` has a `__setstate__` that calls `self.owner.subscribe(self)`. pickling.py loads the pickle
 inside `on_trial`, with a placeholder as `owner`. Reading `subscribe` raises a `TypeError`. `substitute_for` recognises
 that error, so the load starts again, with a slower unpickler that makes the widget a placeholder too.
+
+The use of a placeholder ends that `__setstate__`, so a mistake further down shows only at a restart or in a crash test.
+The user's code must let the placeholder's `TypeError` pass, because any other error rejects the value. A placeholder
+notices `isinstance`, `==` and a dict lookup, but not `type()`, `id()` or `is`. Of an object that a placeholder
+replaces, only the contents are checked. The slower unpickler makes it worthwhile to keep large data in a `kv.Table`.
 """
 
 from __future__ import annotations

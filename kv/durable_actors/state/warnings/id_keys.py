@@ -2,6 +2,8 @@
 
 For example, a method counts `self.tries[id(job)] += 1`. A restart loads the job at another address, so `id(job)` finds
 no entry, and the count begins again. The check compares the keys with the present ids of the objects in the state.
+
+`Retry` of transitions 0.9.3 has such keys. The fix is to use the job's name, or in a dict or set the job itself.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ A dirty check asks `LossCheck` whether to look for losses, which is due at commi
 
 The same pass warns of a global object that a load would replace by a copy, such as `MISSING = object()`
 (module_globals.py).
+
+A new class in the state causes a check too. The smallest attributes are checked first, and each class is reported once.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ For example, a `__getstate__` begins with `state = self.__dict__`, without a cop
 comparison in losses.py cannot see that, because the live object and its copy both lack the attribute. Only the first
 pickle shows the removal. So every dump (state/objects/pickling.py) calls `watch` before it pickles an object that has a
 `__getstate__`, and `warn_of_removed` at its end.
+
+`Memory` of llama-index-core 0.14 has such a method. The fix there is to save only the data: `await memory.aget_all()`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Every client of the store can read a saved attribute, and the value stays in logs, archives and backups. The check is a
 guess from names, so it only warns.
+
+It finds a `SecretStr` or `SecretBytes`, and a `str` whose name ends in `api_key`, `password` or `secret`.
 """
 
 from __future__ import annotations

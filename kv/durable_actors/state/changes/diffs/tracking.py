@@ -14,6 +14,18 @@ by diffs.
 
 For each tracked container, `attribute_by_path` names one attribute whose pickle refers to the container. A container to
 which no attribute refers is no longer part of the state.
+
+A container is tracked, however deeply it is nested, and usually within 64 changing calls, if:
+
+- It is exactly a `dict`, `list`, `set` or `deque`, with at least `ITEMS_MIN` items.
+- Its items are immutable, and are no `ObjectRef`s or objects with the user's own pickle methods or type rule.
+- Calls change it in place, and in few places.
+- No tuple or dataclass in it is also elsewhere in the state, as after `self.last = self.log[-1]`. A container of such
+  items must also be a large part of the state.
+
+Strings and dates that it shares with the rest of the state may become two copies, in the store and after a restart in
+memory. A removed item stays stored, and is unpickled at a restart, until the container is next written whole.
+`self.items = self.items.copy()` forces that, as is needed before adding a `__setstate__` that would reject the item.
 """
 
 from __future__ import annotations
