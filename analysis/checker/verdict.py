@@ -57,12 +57,12 @@ from raft_actors.analysis.checker.history import (
 from raft_actors.analysis.checker.read_back import first_lost_commit
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
 from raft_actors.analysis.checker.trimmed import earlier_expiries, rows_after
-from raft_actors.analysis.frames import rows_with
+from raft_actors.analysis.frames import detail, rows_with
 from raft_actors.analysis.run import Run, clients_cut_off, gaps_of, processes_with_gaps, seed_of, trimmed_until_ns, void
 from raft_actors.analysis.wording import counted
 from raft_actors.common.checks import TIME_LIMIT, checked
 from raft_actors.recording.fingerprints import ValueHash
-from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, UNKNOWN_WRITE
+from raft_actors.recording.schema import INT64_MAX, NEW_BYTES, SKEW_CLOCK, UNKNOWN_WRITE
 
 TIME_BUDGET_S: Final = 60.0
 """Seconds of the whole check."""
@@ -212,11 +212,27 @@ def check_run(
     is_add = rows_with(ops, "op", "add") | (is_commit & has_counter)
     return replace(
         verdict,
+        reasons=(*verdict.reasons, *(_skewed_clocks(run) if verdict.judgement is Judgement.ILLEGAL else ())),
         unchecked=_count_unchecked(ops),
         unchecked_sums=int((is_add & ~rows_with(ops, "status", "not_done")).sum()),
         unknown_commits=int((is_commit & rows_with(ops, "status", "unknown")).sum()),
         clock_bound_ns=clock_bound(run, "ops"),
     )
+
+
+def _skewed_clocks(run: Run) -> Iterator[str]:
+    """Yields a reason for each clock that a fault has skewed, with the skew that was furthest from the true rate."""
+    skews = run.faults[rows_with(run.faults, "kind", SKEW_CLOCK)]
+    for node, rows in skews.groupby(skews["target"].astype(str), sort=False):
+        rates, jump_s = detail(rows, "rate").astype(float), detail(rows, "jump_s").astype(float).sum()
+        rate = max(rates, key=lambda each: abs(np.log(each)))
+        effects = [f"ran at {rate:g} times the true rate"] * (rate != 1) + [f"jumped by {jump_s:g} s"] * bool(jump_s)
+        if effects:
+            yield (
+                f"the clock of {f'member {node}' if str(node).isdecimal() else f'client {node!r}'} "
+                f"{' and '.join(effects)} ({SKEW_CLOCK} at {rows['t_start'].min() / 1e9:,.2f} s), which may be the "
+                "cause: lease reads and TTLs rely on clocks"
+            )
 
 
 def _count_unchecked(ops: pd.DataFrame) -> dict[str, int]:

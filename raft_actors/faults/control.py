@@ -29,7 +29,7 @@ from raft_actors.cluster.shipping.packages import with_packages
 from raft_actors.common.checks import DURATION, MILLISECONDS, TIME_LIMIT, checked, typed
 from raft_actors.common.clock import REAL, ClientRuntime, TimeLimit
 from raft_actors.common.closing import Closing
-from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
+from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError, UnsupportedEnvironment
 from raft_actors.faults.fault_lists import read_list
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
 from raft_actors.faults.model.plan import RuleBuilder
@@ -37,11 +37,13 @@ from raft_actors.faults.model.rules import ROLES, Node, Rule, Where, check_node,
 from raft_actors.faults.model.transit import HeldCall
 from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S, ASK_S
+from raft_actors.faults.validation import CLOCK_JUMP, CLOCK_RATE, REAL_CLOCK
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_dead_connection
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name, shell_command
 from raft_actors.network.priority import with_priority_if_needed
 from raft_actors.peer.status import PeerState
+from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.storage.wal import FileStorage
 
 Only: TypeAlias = Literal["peer", "server"]
@@ -190,8 +192,8 @@ class Faults(RuleBuilder[str | None], Closing):
             self._ask("remove", fault)
 
     def heal(self) -> None:
-        """Removes all network faults and slow disks, and releases the held messages. Also stops the lists of `play`,
-        and ends every fault that they began. Any other pause, or kill with `stay_down`, remains."""
+        """Removes all network faults, slow disks and skews of clocks, and releases the held messages. Also stops the
+        lists of `play`, and ends every fault that they began. Any other pause, or kill with `stay_down`, remains."""
         self._ask("heal")
 
     def counts(self) -> list[dict[str, Any]]:
@@ -344,6 +346,30 @@ class Faults(RuleBuilder[str | None], Closing):
         """
         return self._end(node, "slow")
 
+    @checked(rate=CLOCK_RATE, jump_s=CLOCK_JUMP, for_s=DURATION)
+    def skew_clock(self, node: Node, rate: float, jump_s: float = 0, *, for_s: float | None = None) -> None:
+        """Lets a simulated machine's clock run fast or slow, until `heal`, its next skew, or for `for_s` seconds.
+
+        The skew outlasts a kill. When it ends, the clock has the true rate again, and stays ahead or behind.
+
+        A member's clock decides its timeouts, its read lease and, while it leads, when TTLs expire. A client judges and
+        renews its leases and locks by its clock. A task's also drives `time.monotonic`, `time.time`, `time.sleep` and
+        asyncio. A blocking call's `timeout_s`, `sim.now_s`, `sim.due_at` and the run's times stay true.
+
+        Args:
+            node: A member's number, "leader", "follower", or the label of a client or a task.
+            rate: The clock's seconds for each true second, from 0.001 to 1000. With 1, an earlier skew ends.
+            jump_s: Seconds by which the clock jumps forward now.
+            for_s: True seconds after which the fault ends by itself.
+
+        Raises:
+            UnsupportedEnvironment: The store runs on Ray.
+            FaultFailed: There is no such node.
+        """
+        if not self._runtime.is_simulated:
+            raise UnsupportedEnvironment(REAL_CLOCK)
+        self._do(SKEW_CLOCK, node, rate, jump_s, for_s)
+
     @checked(for_s=DURATION)
     def fail_disk(self, node: Node, *, for_s: float = FOR_S) -> None:
         """Makes the peer's file writes fail, until `repair_disk`, for `for_s` seconds, or until its process ends.
@@ -432,8 +458,8 @@ class Faults(RuleBuilder[str | None], Closing):
         Args:
             faults: For each fault: its start in seconds from now, its length in seconds, the name of a method of this
                 class, and that method's arguments. A dict at the end holds the keyword arguments. The methods are the
-                network faults, "slow_disk", "kill", "pause" and "slow". The length replaces `for_s`, and matters to a
-                kill only with `stay_down`.
+                network faults, "slow_disk", "kill", "pause", "slow" and, in a simulation, "skew_clock". The length
+                replaces `for_s`, and matters to a kill only with `stay_down`.
 
         Raises:
             ConfigError: An entry is invalid, or more than 10,000 faults would wait. Nothing is played.

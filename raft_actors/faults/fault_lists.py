@@ -34,7 +34,8 @@ from raft_actors.faults.model.rules import (
     plain,
     with_members,
 )
-from raft_actors.faults.validation import check_kill, check_scope, process_names
+from raft_actors.faults.validation import CLOCK_JUMP, CLOCK_RATE, REAL_CLOCK, check_kill, check_scope, process_names
+from raft_actors.recording.schema import SKEW_CLOCK
 
 LOG: Final = logging.getLogger("raft_actors.faults")
 WAITING_MAX: Final = 10_000
@@ -92,6 +93,8 @@ class ListedFault:
             kind, _, only, *others = self.arguments
             names = [name for node in self.nodes for name in process_names(node, only, has_tasks=True)]
             return dict.fromkeys(names, (kind, *others))
+        if self.action == SKEW_CLOCK:
+            return {(SKEW_CLOCK, member_of_node(self.nodes[0])): self.arguments[:2]}
         if self.rules and self.rules[0].profile:  # a profile is replaced whole
             return {(Rule, self.rules[0].profile): self.rules}
         return {(type(rule), rule._scope()): rule for rule in self.rules}
@@ -135,6 +138,12 @@ class _Translator(RuleBuilder[ListedFault]):
     @checked(stop_ms=MILLISECONDS, run_ms=MILLISECONDS)
     def slow(self, node: Node, *, stop_ms: float = 50, run_ms: float = 50, only: str | None = None) -> ListedFault:
         return self._do("last", [node], only, ("slow", self._fault.length_s, only, stop_ms, run_ms))
+
+    @checked(rate=CLOCK_RATE, jump_s=CLOCK_JUMP)
+    def skew_clock(self, node: Node, rate: float, jump_s: float = 0) -> ListedFault:
+        if not self._has_tasks:
+            raise ValueError(REAL_CLOCK)
+        return self._do(SKEW_CLOCK, [node], None, (rate, jump_s, self._fault.length_s))
 
     def _do(self, action: str, nodes: Sequence[Node], only: str | None, arguments: tuple[Any, ...]) -> ListedFault:
         targets: Any = plain(nodes)

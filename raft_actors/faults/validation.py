@@ -10,6 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from raft_actors.client.operation import OperationKind
+from raft_actors.common.checks import DAY_S, number
 from raft_actors.errors import FaultFailed
 from raft_actors.faults.model.rules import ROLES, Node, Part, Rule, member_of_node
 from raft_actors.peer.environment import METHODS as RPCS
@@ -23,6 +24,9 @@ METHODS: Final = frozenset(
     }
 )
 """Methods that members call on each other, and that clients call on servers."""
+CLOCK_RATE: Final = number("a number from 0.001 to 1000, where 1 is the true rate", lambda rate: 0.001 <= rate <= 1000)
+CLOCK_JUMP: Final = number("seconds from 0 to a year (a clock never goes back)", lambda s: 0 <= s <= 366 * DAY_S)
+REAL_CLOCK: Final = "the clock of a real machine cannot be skewed: run this in raft_actors.simulate"
 
 
 def check_scope(rule: Rule) -> None:
@@ -62,8 +66,8 @@ def _is_client(node: Node | None) -> bool:
 
 def is_known(node: Node, members: Collection[int]) -> bool:
     """Whether the node is one of these members, its server, or any client: a client may connect later."""
-    number = member_of_node(node)
-    return not isinstance(number, int) or number in members
+    member = member_of_node(node)
+    return not isinstance(member, int) or member in members
 
 
 def unknown_node(node: Node, group: str, members: Collection[int]) -> FaultFailed:
@@ -109,11 +113,11 @@ def process_names(node: Node, only: str | None, *, has_tasks: bool = False) -> l
 
 def member_number(node: Node) -> int:
     """The member's number. Rejects a client."""
-    number = member_of_node(node)
-    if not isinstance(number, int):
+    member = member_of_node(node)
+    if not isinstance(member, int):
         raise FaultFailed(
             f"{node!r} is not a member or a server: process faults cannot target clients, which run in user "
             "processes. Pass a member's number as an int, 'leader', 'follower', or a server as in 's0'. Only a "
             "simulation can hit a worker, by the label that sim.task gave it"
         )
-    return number
+    return member

@@ -20,8 +20,8 @@ from raft_actors.kv import cpython
 from raft_actors.network.names import not_simulated
 from raft_actors.simulation.event_loop import to_us
 from raft_actors.simulation.tasks.process import TaskProcess
-from raft_actors.simulation.timeline import BEGAN_US, SECOND_US
-from raft_actors.simulation.virtual_time import Caller
+from raft_actors.simulation.timeline import BEGAN_US, SECOND_US, MemberClock, ProcessTimeline
+from raft_actors.simulation.virtual_time import Caller, OwnTime
 from raft_actors.simulation.world import World
 
 PAUSE_US_MIN: Final = 100
@@ -37,8 +37,10 @@ class SimulatedRuntime(ClientRuntime):
 
     is_simulated = True
 
-    def __init__(self, time: Caller, rng: Random, process_id: int) -> None:
+    def __init__(self, time: Caller, rng: Random, process_id: int, clock: MemberClock) -> None:
+        """Leases are judged and renewed by `clock`. Timeouts and recorded times are true, even if that is skewed."""
         self._time = time
+        self._own_time = OwnTime(time, clock)
         self.rng = rng
         self._process_id = process_id
         self.wait_until = time.wait_until
@@ -58,7 +60,7 @@ class SimulatedRuntime(ClientRuntime):
 
     def lease_clock_s(self) -> float:
         """Any thread may read `lease.alive`."""
-        return self._time.now_us / SECOND_US
+        return self._own_time.now_us / SECOND_US
 
     def time_of_day_ns(self) -> int:
         return (BEGAN_US + self._now_us()) * 1000
@@ -73,11 +75,11 @@ class SimulatedRuntime(ClientRuntime):
 
     def start(self, name: str, step: Step) -> Worker:
         self._time.require_thread()
-        return _SimulatedWorker(self._time, step)
+        return _SimulatedWorker(self._time, self._time, step)
 
     def start_polling(self, name: str, step: Step, delay_s: float) -> Worker:
         self._time.require_thread()
-        return _SimulatedWorker(self._time, step, delay_s)
+        return _SimulatedWorker(self._time, self._own_time, step, delay_s)
 
     def sleep(self, seconds: float) -> None:
         self.wait_until(None, seconds)
@@ -119,8 +121,9 @@ class SimulatedRuntime(ClientRuntime):
 class _SimulatedWorker:
     """Replaces a background thread: each round of its step is an event."""
 
-    def __init__(self, time: Caller, step: Step, delay_s: float = 0.0) -> None:
+    def __init__(self, time: Caller, timers: ProcessTimeline, step: Step, delay_s: float = 0.0) -> None:
         self._time = time
+        self._timers = timers
         self._step: Step | None = step
         """None once the work has ended."""
         self._round = 0
@@ -141,7 +144,7 @@ class _SimulatedWorker:
 
     def _schedule(self, delay_us: int) -> None:
         self._round += 1
-        self._time.after(delay_us, self._run, self._round)
+        self._timers.after(delay_us, self._run, self._round)
 
     def _run(self, number: int) -> None:
         if number != self._round or self._step is None:

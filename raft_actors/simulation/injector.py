@@ -36,16 +36,17 @@ from raft_actors.faults.validation import (
 )
 from raft_actors.network.names import not_simulated
 from raft_actors.peer.status import status_of_engine
-from raft_actors.recording.schema import Row
+from raft_actors.recording.schema import SKEW_CLOCK, Row
 from raft_actors.simulation.durations import draw_us
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.observer import ProcessKind
+from raft_actors.simulation.skewed_clocks import SkewedClocks
 from raft_actors.simulation.tasks.task import SimulatedTask
-from raft_actors.simulation.timeline import SECOND_US
+from raft_actors.simulation.timeline import SECOND_US, MemberClock
 from raft_actors.simulation.virtual_time import Caller, VirtualTime
 from raft_actors.simulation.world import World
 
-SIMULATED_FAULTS: Final = ("kill", "restart", "pause", "slow")
+SIMULATED_FAULTS: Final = ("kill", "restart", "pause", "slow", SKEW_CLOCK)
 """The process faults that need no file, actor or machine."""
 AFTER_CLOSE: Final = ("faults", "ineffective", "flaws_of_lists", "counts", "close")
 """The calls that a closed simulation still answers."""
@@ -76,11 +77,12 @@ class SimulatedInjector:
         self._labels = labels
         self._log = FaultLog()
         self._process_faults = SimulatedProcessFaults(world, self._log, now_ns, tasks)
+        self._skews = SkewedClocks(world.timeline, self._log, now_ns)
         self._listed: dict[object, list[Fault]] = {}
         """For each listed fault that has not ended: what it has begun."""
         self._lists = PlayedLists(world.genesis.group)
         self.list_count = 0
-        """How many lists were started."""
+        """How many lists were started, apart from those that only skew clocks."""
         self.on_heal: Callable[[], object] = lambda: None
 
     def __reduce__(self) -> NoReturn:
@@ -127,6 +129,7 @@ class SimulatedInjector:
         self.on_heal()
         for key in list(self._listed):
             self._end_listed(key, is_healed=True)
+        self._skews.end()
         self._change_plan(Plan.heal)
 
     def _change_plan(self, change: Callable[..., None], *arguments: Any) -> None:
@@ -145,7 +148,7 @@ class SimulatedInjector:
     def play(self, faults: Sequence[ListedFault], is_random: bool = False) -> None:
         require_capacity(len(self._listed) + len(faults))
         played = self._lists.add(faults, is_random, self._now_ns())
-        self.list_count += 1
+        self.list_count += {fault.method for fault in faults} != {SKEW_CLOCK}
         for fault in faults:
             self._listed[key := object()] = []
             self._world.timeline.after(round(fault.start_s * SECOND_US), None, self._begin_listed, key, played, fault)
@@ -192,7 +195,16 @@ class SimulatedInjector:
         if kind not in SIMULATED_FAULTS:
             raise not_simulated(f"the files, actors and machines that the fault {kind} needs")
         self._check_nodes(node)
+        if action == SKEW_CLOCK:
+            return self._skews.begin(self._clock_of(node), node, *arguments)
         return getattr(self._process_faults, action)(node, *arguments)
+
+    def _clock_of(self, node: Node) -> MemberClock:
+        if isinstance(machine := member_of_node(node), int):
+            return self._world.members[MemberId(machine)].clock
+        if machine not in self._labels:
+            raise FaultFailed(f"no client or task has the label {node!r}, so no clock was skewed: create it first")
+        return self._time.clocks[machine]
 
     # -- the run ------------------------------------------------------------------------------------------------------
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Any, Final, Protocol, TypeAlias
 
 Act: TypeAlias = Callable[..., object]
 
 SECOND_US: Final = 1_000_000
+PS_PER_US: Final = 1_000_000
+PS_PER_MS: Final = 1000 * PS_PER_US
 BEGAN_US: Final = 1_800_000_000 * SECOND_US
 """What the wall clock shows when a timeline begins, in microseconds since 1970."""
 
@@ -90,36 +92,41 @@ class EventTimeline:
         for _ in process.backlog:
             self.after(0, process, process.catch_up)
 
-
-class TimelineAlarm:
-    """Calls `act` once, at the earliest time that was asked for since the last call."""
-
-    def __init__(self, timeline: EventTimeline, process: SimulatedProcess, act: Callable[[], object]) -> None:
-        self._timeline = timeline
-        self._process = process
-        self._act = act
-        self._at_us: int | None = None
-
-    def ring_within(self, delay_us: int) -> None:
-        at_us = self._timeline.now_us + delay_us
-        if self._at_us is None or at_us < self._at_us:
-            self._at_us = at_us
-            self._timeline.after(delay_us, self._process, self._ring, at_us)
-
-    def _ring(self, at_us: int) -> None:
-        if at_us == self._at_us:
-            self._at_us = None
-            self._act()
+    def reschedule(self, act: Act, delay_us: Callable[..., int]) -> None:
+        """Gives each scheduled call of `act` a new time: `delay_us(its first argument)` from now."""
+        self._heap[:] = [
+            (self.now_us + delay_us(event[4][0]), *event[1:]) if event[3] == act else event for event in self._heap
+        ]
+        heapify(self._heap)
 
 
 class MemberClock:
-    """The monotonic clock of a simulated member."""
+    """The monotonic clock of a simulated member, client or task. Its timers follow a change of its rate, and a jump.
+
+    It counts whole picoseconds, so that a rate has six decimals, and no rounding turns it back.
+    """
 
     def __init__(self, timeline: EventTimeline) -> None:
         self._timeline = timeline
+        self._offset_ps = 0
+        self._ps_per_us = PS_PER_US
+
+    def skew(self, rate: float, jump_s: float = 0) -> None:
+        """Moves the clock forward by `jump_s`, and lets it run at `rate` from now on."""
+        now_ps, self._ps_per_us = self.reading_ps() + round(jump_s * 1e12), round(rate * PS_PER_US)
+        self._offset_ps = now_ps - self._timeline.now_us * self._ps_per_us
+        self._timeline.reschedule(self._ring, self._until_us)
+
+    def reading_ps(self, delay_us: int = 0) -> int:
+        """Returns what the clock shows after `delay_us` on the timeline, unless it is skewed meanwhile."""
+        return self._offset_ps + (self._timeline.now_us + delay_us) * self._ps_per_us
+
+    @property
+    def now_us(self) -> int:
+        return self.reading_ps() // PS_PER_US
 
     def now_ms(self) -> int:
-        return self._timeline.now_us // 1000
+        return (self._offset_ps + self._timeline.now_us * self._ps_per_us) // PS_PER_MS
 
     def now_s(self) -> float:
         return self.now_ms() / 1000
@@ -130,4 +137,35 @@ class MemberClock:
 
     def until_us(self, at_ms: int) -> int:
         """Returns how long it is until this clock shows `at_ms`."""
-        return max(0, at_ms * 1000 - self._timeline.now_us)
+        return self._until_us(at_ms * PS_PER_MS)
+
+    def at(self, reading_ps: int, process: SimulatedProcess | None, act: Act, *arguments: Any) -> None:
+        """Schedules `act(*arguments)` for the moment at which this clock shows `reading_ps`."""
+        self._timeline.after(self._until_us(reading_ps), process, self._ring, reading_ps, act, arguments)
+
+    def _until_us(self, reading_ps: int) -> int:
+        return max(0, -((self._offset_ps - reading_ps) // self._ps_per_us) - self._timeline.now_us)
+
+    def _ring(self, reading_ps: int, act: Act, arguments: tuple[Any, ...]) -> None:
+        act(*arguments)
+
+
+class TimelineAlarm:
+    """Calls `act` once, at the earliest time on the clock that was asked for since the last call."""
+
+    def __init__(self, clock: MemberClock, process: SimulatedProcess, act: Callable[[], object]) -> None:
+        self._clock = clock
+        self._process = process
+        self._act = act
+        self._at_ps: int | None = None
+
+    def ring_within(self, delay_us: int) -> None:
+        at_ps = self._clock.reading_ps(delay_us)
+        if self._at_ps is None or at_ps < self._at_ps:
+            self._at_ps = at_ps
+            self._clock.at(at_ps, self._process, self._ring, at_ps)
+
+    def _ring(self, at_ps: int) -> None:
+        if at_ps == self._at_ps:
+            self._at_ps = None
+            self._act()

@@ -8,7 +8,7 @@ from typing import Any, cast
 from raft_actors.errors import ConfigError
 from raft_actors.faults.random_lists import Write
 from raft_actors.protocol.client_messages import decode_query
-from raft_actors.recording.schema import Row
+from raft_actors.recording.schema import SKEW_CLOCK, Row
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outside import OutsideChanges
 from raft_actors.simulation.explore.stalls import STALL_LEAD_US, StallPoint
@@ -154,10 +154,10 @@ def first_run(calm: Trial, applied: AppliedCommands) -> tuple[TrialResult, Outli
             watcher.finish()
 
     result = replace(calm, scenario=observed).run()
-    if result.sim.faults.faults() or result.sim._injector.list_count:
+    if any(row["kind"] != SKEW_CLOCK for row in result.sim.faults.faults()) or result.sim._injector.list_count:
         raise ConfigError(
             "the scenario injects faults itself, which explore could neither vary nor shrink: remove those calls, "
-            "except sim.faults.heal(), or run the scenario with raft_actors.simulate"
+            "except sim.faults.heal() and skew_clock, or run the scenario with raft_actors.simulate"
         )
     if result.error is None:
         _require_targets(outline, result.sim)

@@ -16,6 +16,7 @@ from raft_actors.cluster.caller.progress import QUIET_S, ProgressLog, refreshing
 from raft_actors.common.checks import checked, plain
 from raft_actors.errors import ConfigError, Counterexample, WrongArgumentType
 from raft_actors.kv.testing.determinism import reject_in_other_process
+from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.simulation.explore.machine_check import AppliedCommands
 from raft_actors.simulation.explore.outline import first_run
 from raft_actors.simulation.explore.report import (
@@ -140,7 +141,7 @@ def _search(
         result = (crashes[number // 2] if is_crash else next(others)).run()
         if result.error is not None:
             raise _counterexample(result, number, first, outline.length_s, record_dir, show)
-        rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"]]
+        rows = [row for row in result.sim.faults.faults() if row["params"]["took_effect"] and row["kind"] != SKEW_CLOCK]
         effective.update(row["kind"] for row in rows)
         if is_crash and not rows:
             raise ConfigError(

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from raft_actors.faults.fault_lists import NamedEntry
 from raft_actors.faults.random_lists import Entry
+from raft_actors.recording.schema import SKEW_CLOCK
 from raft_actors.simulation.explore.report import effect_of
 from raft_actors.simulation.explore.trial import Trial, TrialResult
 from raft_actors.simulation.explore.user_calls import Moment, StepLog, StoryStep, Text
@@ -87,7 +88,7 @@ class _FaultNotes:
         """The injector skips a fault after `heal`, and one that has no target."""
         fault, now_us = NamedEntry.of(entry), self._sim._time.now_us
         rows: list[Any] = self._sim._injector.faults()
-        begun = [row for row in rows if row["t_start"] // 1000 == now_us]
+        begun = [row for row in rows if row["t_start"] // 1000 == now_us and row["kind"] != SKEW_CLOCK]
         task = fault.arguments[0] if fault.method in ("kill", "pause") else None
         if task in self._sim._tasks:
             if not any(row["target"] == task and row["params"]["took_effect"] for row in begun):

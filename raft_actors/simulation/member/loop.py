@@ -73,14 +73,16 @@ class LoopProcess(SimulatedProcess):
 
     def call_later(self, delay_s: float, callback: Act, *arguments: Any) -> LoopTimer:
         timer = LoopTimer(callback, arguments)
-        self._timeline.after(self._clock.delay_us(delay_s), self, timer.fire)
+        self._clock.at(self._clock.reading_ps(self._clock.delay_us(delay_s)), self, timer.fire)
         return timer
 
     def create_future(self) -> LoopFuture:
         return LoopFuture()
 
     async def sleep(self, seconds: float) -> None:
-        await self.pass_time(self._clock.delay_us(seconds))
+        passed = LoopFuture()
+        self.call_later(seconds, passed.set_result, None)
+        await passed
 
     def pass_time(self, delay_us: int) -> LoopFuture:
         """Returns a future that ends after `delay_us` on the timeline."""

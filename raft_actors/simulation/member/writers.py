@@ -120,7 +120,7 @@ class TimedLogWriter(QueuedLogWriter):
         self._clock = member.clock
         self._schedule = DiskSchedule(member.world.config.idle_mark_ms)
         self._is_marking = False
-        self._alarm = TimelineAlarm(member.world.timeline, process, self._work_while_idle)
+        self._alarm = TimelineAlarm(member.clock, process, self._work_while_idle)
         self._alarm.ring_within(0)
 
     def put(self, work: Persist | Compact) -> None:

@@ -29,7 +29,7 @@ from raft_actors.kv.protocol.results import Page, decode_found, decode_number, d
 from raft_actors.protocol.batches import ClientId
 from raft_actors.simulation.timeline import SimulatedProcess
 from tests.simulation.group.checks.clients import written
-from tests.simulation.sim.clocks import SkewedClock
+from tests.simulation.sim.clocks import skewed_clock
 from tests.simulation.sim.concurrent_callers import ConcurrentCallers
 from tests.simulation.sim.consumer import Consumer
 from tests.simulation.sim.keys import PREFIX, before
@@ -94,7 +94,7 @@ class ClientProcess(SimulatedProcess):
     def __init__(self, world: Simulation, label: str) -> None:
         super().__init__(label)
         self.world = world
-        self.clock = SkewedClock(world.timeline, start_ms=5_000, rate=1000)
+        self.clock = skewed_clock(world.timeline, start_ms=5_000, rate=1000)
         self.batcher = Batcher(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
         self._known = tuple(member.member_id for member in world.genesis.configuration.members)
         self.batcher.set_members(self._known)

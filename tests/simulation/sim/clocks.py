@@ -1,26 +1,12 @@
-"""A member's clock that runs fast or slow."""
+"""The clocks of the tests' members and clients."""
 
 from __future__ import annotations
 
-from raft_actors.simulation.timeline import SECOND_US, EventTimeline, MemberClock
+from raft_actors.simulation.timeline import EventTimeline, MemberClock
 
 
-class SkewedClock(MemberClock):
-    """A monotonic clock that runs at `rate` thousandths of the world's time."""
-
-    def __init__(self, timeline: EventTimeline, *, start_ms: int, rate: int) -> None:
-        super().__init__(timeline)
-        self._start = start_ms * SECOND_US
-        self._rate = rate
-
-    def set_rate(self, rate: int) -> None:
-        """From now on it runs at this rate."""
-        self._start += self._timeline.now_us * (self._rate - rate)
-        self._rate = rate
-
-    def now_ms(self) -> int:
-        return (self._start + self._timeline.now_us * self._rate) // SECOND_US
-
-    def until_us(self, at_ms: int) -> int:
-        left = at_ms * SECOND_US - self._start - self._timeline.now_us * self._rate
-        return max(0, -(-left // self._rate))
+def skewed_clock(timeline: EventTimeline, *, start_ms: int, rate: int) -> MemberClock:
+    """Returns a clock that has run at `rate` thousandths of the world's time, from `start_ms` when the world began."""
+    clock = MemberClock(timeline)
+    clock.skew(rate / 1000, start_ms / 1000 + (rate / 1000 - 1) * timeline.now_us / 1e6)
+    return clock

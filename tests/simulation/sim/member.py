@@ -12,7 +12,7 @@ from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.member.surroundings import PeerCall
 from raft_actors.storage.interface import Storage
 from tests.simulation.group.member import InvitableMember
-from tests.simulation.sim.clocks import SkewedClock
+from tests.simulation.sim.clocks import skewed_clock
 from tests.simulation.sim.disks import Disk
 from tests.simulation.sim.machine import WatchedServer
 from tests.simulation.sim.peer import WatchedPeer
@@ -29,7 +29,6 @@ class FaultyMember(SimulatedMember, InvitableMember):
     """One machine of a simulation."""
 
     world: Simulation
-    clock: SkewedClock
     disk: Disk
     peer: WatchedPeer | None
     application: WatchedServer | None
@@ -39,7 +38,7 @@ class FaultyMember(SimulatedMember, InvitableMember):
     ) -> None:
         """With `begins`, an empty directory gets the genesis at once, as in a bootstrap."""
         rates = world.options.rates
-        clock = SkewedClock(world.timeline, start_ms=world.rng.randint(0, 10_000), rate=rates[member_id % len(rates)])
+        clock = skewed_clock(world.timeline, start_ms=world.rng.randint(0, 10_000), rate=rates[member_id % len(rates)])
         super().__init__(world, member_id, clock, disk, world.make_machine)
         world.observer.members[member_id] = self
         self.number = member_id if number is None else number

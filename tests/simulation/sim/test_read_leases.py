@@ -68,7 +68,7 @@ class Store:
         return (world.timeline.now_us - began_us) // 1000
 
     def read_at_a_deposed_leader(self, rate: int) -> None:
-        self.leader.clock.set_rate(rate)
+        self.leader.clock.skew(rate / 1000)
         self.depose()
         self.do(self.writer, "put")
         self.do(self.reader, "get", timeout_ms=500)
