@@ -2,6 +2,10 @@
 
 A *lookup* is a read that only the leader answers with success. The batcher (batcher.py) sends the lookups as calls of
 the kind `CONTACT`, and route.py keeps what their answers have shown.
+
+A group with a short election timeout can replace its leader long before a call times out. So a client *doubts* a leader
+that has been silent for an election timeout: it asks the other members, and keeps waiting meanwhile. A leader that is
+only slow therefore gets no further call.
 """
 
 from __future__ import annotations
@@ -13,12 +17,15 @@ from typing import Final
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, ServerCall
 from raft_actors.client.pending_operations import PendingOperations
-from raft_actors.client.route import REPEAT_MARGIN_MS, Route, ServerPace, TimeoutEstimator
+from raft_actors.client.route import REPEAT_MARGIN_MS, Route, ServerPace, SpareRepeats, TimeoutEstimator
 from raft_actors.client.timing import Searches
 from raft_actors.core.types import MemberId
 from raft_actors.recording.schema import INT64_MAX
 
 SEARCHES_MAX: Final = 64
+ROUNDS_PER_ELECTION: Final = 4
+AGE_SHARE: Final = 8
+"""With a short election timeout, lookups follow each other after a quarter of it, or an eighth of the search so far."""
 
 
 @dataclass(eq=False)
@@ -33,10 +40,40 @@ class LeaderSearch:
     """The lookups' slots and backoff."""
     _calls: Mapping[int, ServerCall]
     """The open calls."""
+    _spares: SpareRepeats
     is_active: bool = False
     """Whether any work was waiting for a leader when the batcher last looked for calls to send."""
     history: Searches = ()
     """The times of the latest searches, for the reports of ended operations."""
+    _began_ms: int = 0
+    _hurried_ms: int = INT64_MAX
+    """When the first lookups since the last success left, and when a short election timeout wants the next."""
+
+    @property
+    def doubt_from_ms(self) -> int | None:
+        """From when the known leader is in doubt, unless it answers; None: its calls' timeouts decide."""
+        if not self._timeouts.election_ms:
+            return None
+        times = (
+            max(call.began_ms + self._timeouts.doubt_ms, call.late_from_ms)
+            for call in self._calls.values()
+            if call.member_id == self._route.leader
+            and call.kind not in (OperationKind.CONTACT, OperationKind.STALE, OperationKind.FLUSH)  # a flush is held
+            and not (call.is_overtaken or call.has_timed_out)
+        )
+        return min(times, default=None)
+
+    def is_in_doubt(self, now_ms: int) -> bool:
+        return (from_ms := self.doubt_from_ms) is not None and from_ms <= now_ms
+
+    def found(self, member_id: MemberId, now_ms: int) -> None:
+        """This member has answered a lookup as the leader. If another is in doubt, its calls time out now."""
+        if (old := self._route.leader) is not None and old != member_id and self.is_in_doubt(now_ms):
+            self._route.does_not_lead(old)
+            for call in self._calls.values():
+                if call.member_id == old:
+                    call.patient_until_ms = min(call.patient_until_ms, now_ms)
+        self._route.note_leader(member_id)
 
     def toggle(self, now_ns: int) -> None:
         """Begin a search, or end the active one."""
@@ -57,20 +94,29 @@ class LeaderSearch:
         - Unknown, because no server has answered yet (`usual_ms` is 0): one member at a time, and this method sets no
           backoff, so the next member can be asked as soon as this one has answered or timed out.
         """
-        if not self._route.members or now_ms < self._contact.backoff.until_ms:
+        backoff = self._contact.backoff
+        backoff.shorten(self._hurried_ms)  # a failed lookup lengthens the pause
+        if not self._route.members or now_ms < backoff.until_ms:
             return []
+        if not backoff.until_ms:  # a success has reset it
+            self._began_ms = now_ms
         awaited = {
             call.member_id for call in self._calls.values() if call.kind is OperationKind.CONTACT and not call.silent
         }
         members = [
             member_id
             for member_id in self._route.round_robin(now_ms)
-            if member_id not in awaited and self._may_look_up(member_id, now_ms)
+            if member_id not in awaited and member_id != self._route.leader and self._may_look_up(member_id, now_ms)
         ]
         if not self._timeouts.is_quick:
             members = [] if awaited else members[:1]
+        least_ms, self._hurried_ms = max(least_ms, self._timeouts.usual_ms), INT64_MAX
         if self._timeouts.is_quick or self._timeouts.usual_ms:
-            self._contact.backoff.grow(now_ms, max(least_ms, self._timeouts.usual_ms))
+            backoff.grow(now_ms, least_ms)
+        if self._timeouts.election_ms:  # a crowd together still asks at most once in a millisecond
+            pause_ms = max(self._timeouts.election_ms // ROUNDS_PER_ELECTION, (now_ms - self._began_ms) // AGE_SHARE)
+            self._hurried_ms = now_ms + max(1, pause_ms, least_ms, self._spares.caller_count)
+            backoff.shorten(self._hurried_ms)
         return members
 
     def _may_look_up(self, member_id: MemberId, now_ms: int) -> bool:

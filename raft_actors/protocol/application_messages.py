@@ -49,7 +49,7 @@ Epoch = NewType("Epoch", bytes)
 ClusterId = NewType("ClusterId", bytes)
 """16 bytes of the group's genesis record: a server's state belongs to one cluster only."""
 
-EXCHANGE_VERSION: Final = 3
+EXCHANGE_VERSION: Final = 4
 
 MACHINE_STOPPED: Final = "the state machine stopped at index "
 """Begins the failure of a member that its state machine has stopped, also in the STOPPED files of earlier releases."""
@@ -115,6 +115,8 @@ class Attached:
     directory_id: DirectoryId
     start_count: int
     """This and `directory_id` form the peer's incarnation. Answers owed by an earlier incarnation are lost."""
+    election_ms: int = 0
+    """The peer's shortest election timeout, which the server passes on to its clients."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -146,7 +146,7 @@ class SteppedClient(GroupClient):
 
         operation.try_acquire()
         attempt.try_acquire()
-        timer = self._loop.call_later(min(operation.timeout_ms, self._limits.attempt_ms) / 1000, finish, None)
+        timer = self._loop.call_later(min(operation.timeout_ms, self._batcher.direct_timeout_ms) / 1000, finish, None)
         data = fast_path.encode(attempt, min(operation.timeout_ms, self._limits.call_ms))
         self.servers.begin(attempt.member_id, operation.kind.method, data, finish)
 

@@ -64,6 +64,7 @@ class FakeGroup(MemoryGroup):
         self.rejected_classes = set(WriteClass)
         self.caller_count = 0
         """What each success reports. 0 allows no spare repeats."""
+        self.election_ms = 0
         self.batches: list[tuple[int, int]] = []
         """(member, number of commands or queries) of every call that was served."""
 
@@ -86,10 +87,12 @@ class FakeGroup(MemoryGroup):
 
     def serve(self, member_id: MemberId, method: str, data: bytes) -> bytes:
         served = super().serve(member_id, method, data)
-        if not self.caller_count:
+        if not (self.caller_count or self.election_ms):
             return served
         codec: Codec[Any] = ANSWER if method == "submit" else QUERY_ANSWER
-        return codec.encode(from_cluster(self.cluster_id, codec.decode(served), caller_count=self.caller_count))
+        return codec.encode(
+            from_cluster(self.cluster_id, codec.decode(served), 0, 0, self.caller_count, self.election_ms)
+        )
 
     def submit(self, member_id: MemberId, data: bytes) -> bytes:
         self.batches.append((member_id, decode_submit(data)[0].command_count))

@@ -39,6 +39,7 @@ class Scenario:
         )
         self.group = FakeGroup(rng.choice((1, 3, 5)), sessions=self.sessions)
         self.group.caller_count = (1, 4, 64)[seed % 3]
+        self.group.election_ms = (600, 20)[seed // 3 % 2]
         self.rigs = [
             Rig(self.group, limits=self._limits(), seed=seed, first_id=1 + number * 1_000_000)
             for number in range(rng.choice((1, 2, 3)))

@@ -376,3 +376,46 @@ def test_only_steadily_slow_writes_get_more_calls_in_flight(took_ms: list[int], 
         rig.submit()
         rig.pump()
     assert len(rig.held) == calls
+
+
+class TestShortElectionTimeout:
+    @staticmethod
+    def with_silent_leader(election_ms: int) -> Rig:
+        rig = Rig()
+        rig.group.election_ms = election_ms
+        rig.submit()
+        rig.pump()
+        rig.calls.clear()
+        rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
+        return rig
+
+    @pytest.mark.parametrize(("election_ms", "found_ms"), [(20, 40), (50, 50), (150, 150), (400, 400), (600, 400)])
+    def test_the_next_leader_is_found_after_an_election_timeout(self, election_ms: int, found_ms: int) -> None:
+        rig = self.with_silent_leader(election_ms)
+        number = rig.submit()
+        rig.pump()
+        rig.group.elect(1)
+        rig.pass_time(found_ms - 1)
+        assert number not in rig.outcomes
+        rig.pass_time(1)
+        assert rig.outcomes[number][1].server == 1
+
+    def test_a_leader_that_is_only_slow_gets_no_further_call(self) -> None:
+        rig = self.with_silent_leader(20)
+        number = rig.submit()
+        rig.pass_time(rig.limits.attempt_ms - 1)
+        assert len(rig.held) == 1
+        assert 10 < len(rig.calls) < 60, "the followers are asked, less and less often"
+        rig.deliver_held()
+        rig.pump()
+        assert rig.outcomes[number][1].attempts == 1
+
+    def test_the_fast_path_closes_for_a_while_after_it_has_given_a_call_up(self) -> None:
+        rig = self.with_silent_leader(50)
+        rig.submit_directly(b"x", 5_000, is_revoked=True)
+        assert rig.batcher.direct_timeout_ms == 50
+        rig.effect = lambda call: "deliver"
+        rig.batcher.answered(rig.held[0].number, None, rig.now_ms)
+        rig.pump()
+        assert rig.batcher.open_fast_path(rig.now_ms) is None
+        assert rig.batcher.open_fast_path(rig.now_ms + rig.limits.suspicion_ms) is not None

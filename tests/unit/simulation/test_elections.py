@@ -21,6 +21,16 @@ def test_only_without_pre_vote_does_a_returning_follower_depose_the_leader(pre_v
     assert sim.run.meta["config"]["pre_vote"] is pre_vote
 
 
+def test_a_client_follows_a_short_election_timeout() -> None:
+    with simulate(election_timeout_ms=(50, 100), heartbeat_interval_ms=12) as sim:
+        store = sim.connect()
+        store.put("a", 1)
+        sim.faults.pause("leader")
+        paused_s = sim.now_s
+        store.put("a", 2)
+        assert sim.now_s - paused_s < 0.15
+
+
 def test_only_check_quorum_replaces_a_leader_that_reaches_one_follower() -> None:
     def next_leader(check_quorum: bool) -> bool:
         with simulate(5, check_quorum=check_quorum) as sim:
