@@ -30,6 +30,7 @@ from raft_actors.network.ray_internals import is_ray_client
 
 if TYPE_CHECKING:
     from raft_actors.cluster.caller.first_write import StartCall
+    from raft_actors.cluster.caller.membership import Members
 
 
 class Precedence(IntEnum):
@@ -53,6 +54,11 @@ class StoreBackend:
     limits: Any = None
     renewer: Any = None
     """A store's `Limits`, and the `Renewer` of its leases, if this backend decides them for its clients."""
+
+    def membership(self, name: str) -> Members:
+        from raft_actors.cluster.caller.membership import Members  # noqa: PLC0415
+
+        return Members(self.name_of(name))
 
     def claims(self, store: str | None) -> bool:
         """Whether this backend decides what the name means now. `store` is that of `backend_of`."""

@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, Protocol
 
 from raft_actors.client.timeouts import UseDefault, finite_s, limit_or_default_s
 from raft_actors.common.clock import TimeLimit
@@ -33,6 +33,14 @@ def total_limit_s(timeout_s: float | UseDefault | None) -> float:
     return limit_or_default_s(timeout_s, math.inf)
 
 
+class WaitingClock(Protocol):
+    """The module `time`, or a simulation's substitute."""
+
+    def monotonic(self) -> float: ...
+
+    def sleep(self, seconds: float, /) -> None: ...
+
+
 class Deadline(TimeLimit):
     """The time at which a call gives up, on the monotonic clock.
 
@@ -40,24 +48,27 @@ class Deadline(TimeLimit):
     extended by as much of that time as passes while this start is polling the keeper.
     """
 
-    def __init__(self, timeout_s: float | UseDefault | None, default_s: float | None = None) -> None:
+    def __init__(
+        self, timeout_s: float | UseDefault | None, default_s: float | None = None, clock: WaitingClock | None = None
+    ) -> None:
         """`timeout_s` is the caller's argument. `default_s` is the call's default, if the call is not a start."""
+        self.clock: WaitingClock = clock or time
         self.timeout_s = limit_or_default_s(timeout_s, default_s or START_TIMEOUT_S)
         self.is_default = isinstance(timeout_s, UseDefault)
         """Whether the caller gave no timeout."""
-        super().__init__(self.timeout_s, time.monotonic)
+        super().__init__(self.timeout_s, self.clock.monotonic)
         self._excused_s: float | None = None
         """The total that `excuse` received last; None before its first call."""
         self._highest: dict[Hashable, float] = {}
         """The highest amount that each step has reached."""
-        self._advanced_s = time.monotonic()
+        self._advanced_s = self.clock.monotonic()
 
     def note(self, step: Hashable, amount: float) -> None:
         """Notes how far a step has got. An amount above all earlier ones of that step is progress."""
         if amount <= self._highest.get(step, -math.inf):
             return
         self._highest[step] = amount
-        self._advanced_s = time.monotonic()
+        self._advanced_s = self.clock.monotonic()
         if self.is_default:
             self.at_s = max(self.at_s, self._advanced_s + self.timeout_s)
 
@@ -65,13 +76,13 @@ class Deadline(TimeLimit):
         """Paces a loop: yields at once, and again after each pause, until a round has ended after the deadline."""
         yield
         while not self.has_passed:
-            time.sleep(pause_s)
+            self.clock.sleep(pause_s)
             yield
 
     @property
     def stalled_s(self) -> float:
         """Seconds since the last progress."""
-        return time.monotonic() - self._advanced_s
+        return self.clock.monotonic() - self._advanced_s
 
     def describe(self) -> str:
         """Returns the limit for an error message, such as "within 60 s of its last progress"."""
@@ -91,7 +102,7 @@ class Deadline(TimeLimit):
 
         Only the default timeout excludes this wait. `report` gets a sentence at the beginning, and "" at the end.
         """
-        began_s, before_s = time.monotonic(), self.at_s
+        began_s, before_s = self.clock.monotonic(), self.at_s
         if self.is_default:
             self.at_s += install_s_max
         wait_s = min(install_s_max, self.left_s)
@@ -100,7 +111,7 @@ class Deadline(TimeLimit):
             yield wait_s
         finally:
             # Keep only as much of the extension as the wait has really taken.
-            self.at_s = min(self.at_s, before_s + time.monotonic() - began_s)
+            self.at_s = min(self.at_s, before_s + self.clock.monotonic() - began_s)
             report("")
 
     @property
@@ -111,4 +122,4 @@ class Deadline(TimeLimit):
     @property
     def has_passed(self) -> bool:
         """Progress at the very moment of the deadline is still in time."""
-        return time.monotonic() > self.at_s
+        return self.clock.monotonic() > self.at_s

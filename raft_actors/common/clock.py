@@ -164,6 +164,8 @@ class ClientRuntime:
     """
 
     is_simulated = False
+    membership: Any = None
+    """That of a simulation."""
     rng: random.Random = random.SystemRandom()
     """It has no state, so a forked child draws other numbers than its parent."""
 

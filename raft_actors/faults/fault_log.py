@@ -45,6 +45,7 @@ from raft_actors.faults.model.rules import (
     member_of_node,
     nodes_of,
     role_params,
+    without_member,
 )
 from raft_actors.faults.model.transit import Report
 
@@ -301,6 +302,19 @@ class FaultLog:
             self._reinstate(plan, newest, rules, now_ns)
             waiting = [each for each in waiting if not any(_replaces(rule, each[0]) for rule in rules)]
 
+    def forget_member(self, plan: Plan, member: int, now_ns: int) -> None:
+        """Ends the faults that name a member whose machine is gone. What remains of each continues as a new fault."""
+
+        def remaining(rules: Iterable[Rule]) -> tuple[Rule, ...]:
+            return tuple(rest for rule in rules if (rest := without_member(rule, member)))
+
+        plan.set_rules(remaining(plan.rules))
+        self._suspended = [(rest, fault) for rule, fault in self._suspended for rest in remaining([rule])]
+        for fault in [each for each in self._open.values() if remaining(each.rules) != each.rules]:
+            self._open.pop(fault.fault_id).ended_ns = now_ns
+            if rules := remaining(fault.rules):
+                self._begin_rules(fault.kind, rules, now_ns, continues=fault)
+
     def _withdraw(self, plan: Plan, fault_id: str) -> list[Rule]:
         """Removes the fault's rules, suspended or in force. Returns those that were in force."""
         if (named := self._by_id.get(str(fault_id))) is None:
@@ -339,7 +353,9 @@ class FaultLog:
         self.update([rule for rule in plan.rules if rule not in kept], now_ns)
         plan.set_rules([*plan.rules, *renewed])
         order = {rule: position for position, rule in enumerate(fault.rules)}
-        self._begin_rules(fault.kind, sorted([*kept, *renewed], key=order.__getitem__), now_ns, continues=fault)
+        self._begin_rules(
+            fault.kind, sorted([*kept, *renewed], key=lambda rule: order.get(rule, 0)), now_ns, continues=fault
+        )
 
     def update(self, in_force: Iterable[Rule], now_ns: int) -> None:
         """Ends each fault that has lost a rule. A new fault continues it with the rest of its rules, if any."""

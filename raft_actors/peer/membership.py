@@ -15,6 +15,7 @@ members.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -121,6 +122,17 @@ def standing_in(configuration: Configuration, directory_id: DirectoryId) -> str:
     """Returns the directory's status in the configuration: "voter", "learner" or "not listed"."""
     member = configuration.find_directory(directory_id)
     return "not listed" if member is None else "voter" if member.voter else "learner"
+
+
+def changed_slots(before: Configuration, after: Configuration) -> Iterator[dict[str, object]]:
+    """Yields each changed slot, with what it `was` and `is`: "voter", "learner", "empty", or None if unlisted."""
+    was, now = (
+        {each.member_id: "empty" if each.is_empty else "voter" if each.voter else "learner" for each in listed.members}
+        for listed in (before, after)
+    )
+    for slot in sorted(was.keys() | now.keys()):
+        if was.get(slot) != now.get(slot):
+            yield {"slot": slot, "was": was.get(slot), "is": now.get(slot)}
 
 
 MEMBER_ID_MAX = 9999

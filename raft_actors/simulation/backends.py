@@ -27,11 +27,15 @@ class _InTasks(ProvidedBackend):
 
     def admit(self, call: str) -> None:
         if call not in _SIMULATED_CALLS:
-            _reject(call, "in a task, only connect, start and shutdown mean the simulated store")
+            _reject(call, "in a task, only connect, start, shutdown and membership mean the simulated store")
 
     def connect[T](self, kind: Callable[..., T], name: str, *_: Any, label: object, **options: Any) -> T:  # type: ignore[override]
         this_thread.task.use_store(name)
         return this_thread.task.connect(kind, **options)  # type: ignore[no-any-return]  # with the task's label
+
+    def membership(self, name: str) -> Any:
+        this_thread.task.use_store(name)
+        return this_thread.task.membership
 
     def stop(self, name: str, **options: Any) -> None:
         this_thread.task.use_store(None if name == SIMULATED else name, delete_data=options["delete_data"])
@@ -39,7 +43,7 @@ class _InTasks(ProvidedBackend):
 
 IN_TASKS: Final = _InTasks()
 _SIMULATED_CALLS: Final = {
-    f"{api}.{call}" for api in ("kv", "raft_actors") for call in ("start", "connect", "shutdown")
+    f"{api}.{call}" for api in ("kv", "raft_actors") for call in ("start", "connect", "shutdown", "membership")
 }
 
 

@@ -44,6 +44,7 @@ class SimulatedRuntime(ClientRuntime):
         self.rng = rng
         self._process_id = process_id
         self.wait_until = time.wait_until
+        self.membership = time.membership
 
     def _now_us(self) -> int:
         self._time.require_thread()
@@ -190,13 +191,12 @@ class SimulatedServers(Servers):
     def __init__(self, world: World, label: str) -> None:
         self._world = world
         self._label = label
-        self._members = tuple(world.members)
         self._instant_us = 0
         self._instant_call_count = 0
         """How many calls have begun and ended at `_instant_us`."""
 
     def members(self) -> tuple[MemberId, ...]:
-        return self._members
+        return tuple(sorted(self._world.members))
 
     def begin(
         self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0

@@ -7,6 +7,9 @@ plan, so a rule needs no distribution, and no call takes virtual time.
 A process is named as in a plan: a peer by its member's number, its server as "s0", a task by its label. A killed
 process starts again when its restart time has passed and no fault holds it back: neither `stay_down`, nor a pause that
 began while it was down.
+
+A fault belongs to the machine that it has hit. It ends when the keeper retires that machine, and so never reaches the
+next machine with that number.
 """
 
 from __future__ import annotations
@@ -206,6 +209,19 @@ class SimulatedInjector:
             raise FaultFailed(f"no client or task has the label {node!r}, so no clock was skewed: create it first")
         return self._time.clocks[machine]
 
+    # -- for the keeper -----------------------------------------------------------------------------------------------
+
+    def add_machine(self, member_id: MemberId) -> None:
+        """Its processes start as after a kill, so a fault can hold them back."""
+        self._world.add_machine(member_id)
+        self._process_faults.start_later(process_names(member_id, None))
+
+    def retire(self, member_id: MemberId) -> None:
+        self._process_faults.forget(member_id)
+        self._skews.end(self._clock_of(member_id))
+        self._world.retire(member_id)
+        self._change_plan(self._log.forget_member, member_id, self._now_ns())
+
     # -- the run ------------------------------------------------------------------------------------------------------
 
     def faults(self) -> list[Row]:
@@ -217,7 +233,7 @@ class SimulatedInjector:
         return [fault.row() for fault in self._log.ineffective()]
 
     def flaws_of_lists(self) -> list[str]:
-        existing = {*self._world.members, *self._labels}
+        existing = {*self._world.members, *(each.number for each in self._world.retired), *self._labels}
         return self._lists.flaws([node for node in self._lists.nodes() if member_of_node(node) not in existing])
 
     def close(self) -> None:
@@ -283,6 +299,16 @@ class SimulatedProcessFaults:
         self._host(node).kill(_kind(names[0]) if len(names) == 1 else None)
         self._lasting.note_killed(names, fault.began_ns)
         self._stopped.difference_update(names)
+        self.start_later(names)
+
+    def forget(self, member_id: MemberId) -> None:
+        self._lasting.note_killed(names := self._names(member_id, None), self._now_ns())
+        self._lasting.end_downtime(member_id, self._now_ns())
+        self._stopped.difference_update(names)
+        for name in names:
+            self._restart_us.pop(name, None)
+
+    def start_later(self, names: Iterable[Node]) -> None:
         delay_us = draw_us(self._world.rng, self._world.durations.restart_ms)
         for name in names:
             self._restart_us[name] = self._timeline.now_us + delay_us
@@ -389,7 +415,7 @@ class SimulatedProcessFaults:
     def _is_running(self, name: Node) -> bool:
         if isinstance(host := self._host(name), SimulatedTask):
             return host.process.is_alive
-        return (host.peer if _kind(name) == "peer" else host.application) is not None
+        return (host.peer or host.empty if _kind(name) == "peer" else host.application) is not None
 
 
 def _kind(name: Node) -> ProcessKind:

@@ -38,7 +38,8 @@ def member_failure(world: World) -> PeerFailed | None:
 
 
 def _failures(world: World) -> Iterator[tuple[str, BaseException | None]]:
-    for number, member in world.members.items():
+    for member in (*world.retired, *world.members.values()):
+        number = member.number
         if member.failure is not None:
             yield f"member {number} was stopped: {member.failure}", member.machine_error
         elif member.application is not None and (error := member.application.snapshots.machine_error) is not None:

@@ -217,9 +217,8 @@ class SimulationRecorder(Observer):
 
     def _open(self, directory: Path) -> RunFiles:
         world = self._world
-        facts = RunFacts(
-            cluster_size=len(world.members), began="created", config=world.config.to_dict(), reveals_values=True
-        )
+        size = len(world.genesis.configuration.members)
+        facts = RunFacts(cluster_size=size, began="created", config=world.config.to_dict(), reveals_values=True)
         return RunFiles(directory, facts, self._origin, self._bytes_max)
 
     def _temporary_directory(self) -> Path:

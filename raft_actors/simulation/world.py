@@ -10,6 +10,7 @@ from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.faults.model.plan import Plan
+from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import cluster_id_of
 from raft_actors.simulation.client_calls import ClientCall
 from raft_actors.simulation.disks import DiskSyncs
@@ -65,17 +66,28 @@ class World(TimedSurroundings):
         self.network = SimulatedNetwork(self, self.plan)
         self.syncs = DiskSyncs(self.timeline, self.plan)
         self.members: dict[MemberId, SimulatedMember] = {}
+        """The machine of each member that has one now."""
+        self.retired: list[SimulatedMember] = []
+        """The machines of the members that were removed or replaced, oldest first."""
         self.genesis = genesis_of(name, self._add_members(members), settings)
 
     def _add_members(self, count: int) -> list[Member]:
         """Fills `members`, and returns their rows in the first configuration."""
-        rows = []
-        for member_id in map(MemberId, range(count)):
-            disk = MemoryDisk(DirectoryId(self.rng.randbytes(DIRECTORY_ID_BYTES)))
-            clock = MemberClock(self.timeline)
-            self.members[member_id] = SimulatedMember(self, member_id, clock, disk, self.make_machine)
-            rows.append(Member(member_id=member_id, directory_id=disk.directory_id, voter=True))
-        return rows
+        machines = map(self.add_machine, map(MemberId, range(count)))
+        return [Member(member_id=each.number, directory_id=each.disk.directory_id, voter=True) for each in machines]
+
+    def add_machine(self, member_id: MemberId) -> SimulatedMember:
+        """Gives the member a machine with an empty disk, whose processes are down."""
+        disk = MemoryDisk(DirectoryId(self.rng.randbytes(DIRECTORY_ID_BYTES)))
+        self.members[member_id] = SimulatedMember(self, member_id, MemberClock(self.timeline), disk, self.make_machine)
+        return self.members[member_id]
+
+    def retire(self, member_id: MemberId) -> None:
+        """Switches the member's machine off permanently."""
+        self.retired.append(machine := self.members.pop(member_id))
+        machine.is_retired = True
+        machine.kill()
+        self.observer.event_reported(member_id, "state", {"state": PeerState.KILLED.value})
 
     def start(self) -> None:
         """Starts all members. As in a real bootstrap, the first one campaigns early."""
@@ -119,11 +131,11 @@ class World(TimedSurroundings):
         ClientCall(process, method, done, self.network, label, self.callee(process, member_id)).begin(data, operations)
 
     def callee(self, process: SimulatedProcess | None, number: MemberId) -> SimulatedMember:
-        return self.members[number]
+        return self.members.get(number) or next(each for each in reversed(self.retired) if each.number == number)
 
     def failed(self, member: BaseMember, why: str) -> None:
         self.observer.failed(member.member_id, why)
-        self.members[member.number].fail(why)
+        self.callee(None, member.number).fail(why)
 
 
 def genesis_of(name: str, members: Iterable[Member], settings: bytes) -> Genesis:

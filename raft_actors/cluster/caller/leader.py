@@ -4,25 +4,30 @@ The caller reads the configuration, and then asks the leader to change exactly t
 duplicate of the request cannot undo a later change. The change is complete once it is committed. If the leader does not
 answer, it may still have appended the change. So the caller reads the configuration again, and retries only if the
 change is missing.
+
+`GroupLeader` also has every other step for which `Members` needs Ray or the time. A simulation replaces them.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raft_actors.cluster.deadline import Deadline
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.caller.member_work import MemberWork
+from raft_actors.cluster.caller.progress import printed_progress
+from raft_actors.cluster.caller.readiness import Readiness
+from raft_actors.cluster.deadline import Deadline, WaitingClock
 from raft_actors.cluster.members.actors import ask_members, ask_membership, members_with_actors, peers_of
 from raft_actors.cluster.settings.annotations import Annotations
 from raft_actors.core.effects import Answer, ChangeRejected, ChangeRejection, ChangeStarted
 from raft_actors.core.events import Change, ChangeRequested, Question
 from raft_actors.core.types import MemberId
 from raft_actors.errors import MembershipError, NoLeader, StartTimeout, UnknownStore
-from raft_actors.network.actors import ask, find_actor, unknown_store
+from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, unknown_store
 from raft_actors.network.head import note_change
 from raft_actors.network.names import keeper_name, peer_name, shell_command, with_group
 from raft_actors.peer.membership import Membership, MemberView
@@ -32,6 +37,11 @@ from raft_actors.protocol.application_messages import NotLeader
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.1
 TRANSFER_TIMEOUT_S: Final = 3.0
+NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
+Progress = Callable[[str], None]
+"""Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
+DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
+"""
 
 PASSING: Final = frozenset(
     {
@@ -74,6 +84,7 @@ class GroupLeader:
     """Whichever member leads a group at present."""
 
     group: str
+    clock: WaitingClock | None = None
 
     def view(self, deadline: Deadline) -> Membership:
         """Returns the configuration from a leader that a majority confirms. Raises `NoLeader`, `UnknownStore`."""
@@ -162,7 +173,7 @@ class GroupLeader:
                     outcome="unknown" if may_be_logged else "not_done",
                     retryable=True,
                 )
-            time.sleep(POLL_S)
+            deadline.clock.sleep(POLL_S)
 
     def annotate(self, update: Callable[[Annotations], Annotations], deadline: Deadline) -> None:
         """Commits the annotations that `update` returns for the current annotations."""
@@ -177,22 +188,56 @@ class GroupLeader:
         """Waits for a leader of a later term than that of `before`, and returns its id."""
         with outcome_unknown_if(True):
             while (view := self.view(deadline)).term <= before.term:
-                time.sleep(POLL_S)
+                deadline.clock.sleep(POLL_S)
         return view.leader
+
+    # -- the caller's process, the keeper and the members' actors -----------------------------------------------------
+
+    def deadline(self, timeout_s: float | UseDefault | None, default_s: float | None = None) -> Deadline:
+        return Deadline(timeout_s, default_s, self.clock)
+
+    def calling(self, limit_s: float) -> AbstractContextManager[None]:
+        """Wraps a public call, which then ends within `limit_s` even if Ray's head node does not answer."""
+        return head_timeout(limit_s)
+
+    def progress(self, on_progress: Progress | None, last: str) -> AbstractContextManager[Progress]:
+        return printed_progress(self.group, on_progress, "", lambda: last)
+
+    def require_machines(self, what: str) -> None:
+        """Raises `UnsupportedEnvironment` in a simulation, which has no machines to choose from."""
+
+    def wake_keeper(self) -> None:
+        ask(keeper_name(self.group), "wake", timeout_s=ASK_TIMEOUT_S)
+
+    def request_fill(self, member_id: MemberId, node: str | None) -> str | None:
+        """Asks the keeper to fill an empty slot. Returns what prevents that, if anything."""
+        if (keeper := find_actor(keeper_name(self.group))) is None:
+            return NO_KEEPER
+        note_change()
+        problem: str | None = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
+        return problem
+
+    def has_actors(self, member_id: MemberId) -> bool:
+        return member_id in members_with_actors(self.group)
+
+    def readiness(self) -> Readiness:
+        return Readiness(self.group)
+
+    def work(self, member_id: MemberId | None) -> MemberWork:
+        return MemberWork(self.group, member_id)
 
 
 def change_settings(group: str, settings: Mapping[str, float], deadline: Deadline) -> None:
     """Commits these `DYNAMIC_SETTINGS` to the group's log, from where its keeper reads them. Raises
     `StartTimeout`."""
+    leader = GroupLeader(group)
     try:
-        GroupLeader(group).annotate(
-            lambda current: replace(current, settings={**current.settings, **settings}), deadline
-        )
+        leader.annotate(lambda current: replace(current, settings={**current.settings, **settings}), deadline)
     except MembershipError as failure:
         raise StartTimeout(
             f"store {group!r} runs, but has not confirmed the new {' and '.join(settings)} in time ({failure})"
         ) from failure
-    ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
+    leader.wake_keeper()
 
 
 @contextmanager

@@ -9,29 +9,21 @@ without a server answers no client. So every call here that waits for a member w
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
-from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, GroupLeader, outcome_unknown_if
+from raft_actors.cluster.caller.leader import NO_KEEPER, POLL_S, GroupLeader, Progress, outcome_unknown_if
 from raft_actors.cluster.caller.member_work import MemberWork
-from raft_actors.cluster.caller.readiness import KEEPS_FAILING, Readiness
+from raft_actors.cluster.caller.readiness import KEEPS_FAILING
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import MembershipError, TransferFailed
-from raft_actors.network.actors import answer_of, begin, find_actor
-from raft_actors.network.head import note_change
+from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name, shell_command
 from raft_actors.peer.membership import Membership, MemberView
 
 _FIX_SERVER: Final = "waiting is of no use until you have fixed the cause of that error"
-_NO_KEEPER: Final = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
 FILL_POLL_S: Final = 0.3
-Progress = Callable[[str], None]
-"""Callback that receives a new member's progress: first "starting member N: DETAIL", then "replicating to member N:
-DETAIL", and "waiting for member N: DETAIL" while its server loads the state.
-"""
 _without_repeats: Final = lru_cache(maxsize=1)
 """Wraps a `Progress`, so that it does not receive the same line twice in a row."""
 
@@ -42,20 +34,16 @@ def wait_for_voter(
     """Waits until the slot has a voter. Repeats the request for `node`, because the keeper may forget the
     request."""
     report = _without_repeats(report)
-    work = MemberWork(leader.group, member_id)
+    work = leader.work(member_id)
     while True:
         with outcome_unknown_if(True):
             member = leader.find_member(member_id, deadline)
         if member.voter:
             return
-        keeper = find_actor(keeper_name(leader.group))
-        problem = _NO_KEEPER if keeper is None else None
-        if keeper is not None and member.directory_id is None:
-            note_change()
-            problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
+        problem = leader.request_fill(member_id, node) if member.directory_id is None else None
         sentence = _note_progress(member, work, deadline, problem)
         report(sentence)
-        time.sleep(FILL_POLL_S)
+        deadline.clock.sleep(FILL_POLL_S)
         if deadline.has_passed:
             raise MembershipError(
                 f"member {member_id} of store {leader.group!r} is not a voter yet, and the timeout has passed "
@@ -69,8 +57,8 @@ def wait_for_voter(
 def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, new: MemberId | None = None) -> None:
     """Waits until each voter that is not down is ready. With `new`: until that voter is, even if it is down."""
     report = _without_repeats(report)
-    work = MemberWork(leader.group, new)
-    readiness = Readiness(leader.group)
+    work = leader.work(new)
+    readiness = leader.readiness()
     with outcome_unknown_if(True):
         commit_index = leader.view(deadline).commit_index
     ready: set[DirectoryId | None] = set()
@@ -94,14 +82,14 @@ def wait_for_servers(leader: GroupLeader, deadline: Deadline, report: Progress, 
                 outcome="unknown",
                 retryable=new is None and not is_failing,
             )
-        time.sleep(POLL_S)
+        deadline.clock.sleep(POLL_S)
 
 
 def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report: Progress) -> None:
     """Waits until the voters are on `spread` machines, and no member is moving."""
     report = _without_repeats(report)
     work: dict[MemberId, MemberWork] = {}
-    readiness = Readiness(leader.group)
+    readiness = leader.readiness()
     while True:
         with outcome_unknown_if(True):
             view = leader.view(deadline)
@@ -111,13 +99,13 @@ def wait_for_spread(leader: GroupLeader, spread: int, deadline: Deadline, report
         sentence = "waiting for the keeper"
         if joining is not None:
             keeper = find_actor(keeper_name(leader.group))
-            its_work = work.setdefault(joining.member_id, MemberWork(leader.group, joining.member_id))
-            sentence = _note_progress(joining, its_work, deadline, _NO_KEEPER if keeper is None else None)
+            its_work = work.setdefault(joining.member_id, leader.work(joining.member_id))
+            sentence = _note_progress(joining, its_work, deadline, NO_KEEPER if keeper is None else None)
             # The keeper promotes the member only once it is ready.
             if joining.lag is not None and (why := readiness.why_not(joining.member_id, 0, deadline)):
                 sentence += f"; {why}"
         report(sentence)
-        time.sleep(FILL_POLL_S)
+        deadline.clock.sleep(FILL_POLL_S)
         if (is_failing := KEEPS_FAILING in sentence) or deadline.has_passed:
             advice = (
                 _FIX_SERVER
@@ -138,7 +126,7 @@ def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, de
     `TransferFailed` at the deadline.
     """
     leader_id, commit_index = view.leader, view.commit_index
-    readiness = Readiness(leader.group)
+    readiness = leader.readiness()
     while True:
         voters = [each for each in view.members if each.voter and each.member_id != leader_id]
         voters = [each for each in voters if to in (None, each.member_id)]
@@ -156,7 +144,7 @@ def wait_for_successor(leader: GroupLeader, view: Membership, to: int | None, de
                 f"({'; '.join(reasons)}): fix a server that fails, or wait for a slow one with a larger timeout_s",
                 outcome="not_done",
             )
-        time.sleep(POLL_S)
+        deadline.clock.sleep(POLL_S)
         view = leader.view(deadline)
 
 

@@ -11,7 +11,6 @@ keeper adds the second member on another machine, and then removes the first.
 from __future__ import annotations
 
 import inspect
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial, wraps
@@ -19,17 +18,14 @@ from typing import Any, Final, cast
 
 from raft_actors.client.discovery import group_options
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
-from raft_actors.cluster.caller.leader import ASK_TIMEOUT_S, POLL_S, TRANSFER_TIMEOUT_S, GroupLeader, outcome_unknown_if
+from raft_actors.cluster.caller.leader import POLL_S, TRANSFER_TIMEOUT_S, GroupLeader, Progress, outcome_unknown_if
 from raft_actors.cluster.caller.member_waits import (
-    Progress,
     wait_for_servers,
     wait_for_spread,
     wait_for_successor,
     wait_for_voter,
 )
-from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.cluster.deadline import Deadline, total_limit_s
-from raft_actors.cluster.members.actors import members_with_actors
 from raft_actors.cluster.members.placement import names
 from raft_actors.cluster.nodes import live_nodes, survey_from_job
 from raft_actors.common.checks import TIME_LIMIT, checked, typed
@@ -40,8 +36,8 @@ from raft_actors.core.entries import Member
 from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot, TransferRequested
 from raft_actors.core.types import EMPTY_SLOT, MemberId
 from raft_actors.errors import MembershipError, NoLeader, TransferFailed
-from raft_actors.network.actors import ask, head_timeout, require_ray
-from raft_actors.network.names import check_group, keeper_name, shell_command
+from raft_actors.network.actors import require_ray
+from raft_actors.network.names import check_group, shell_command
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
@@ -81,7 +77,8 @@ def _within_timeout[**P, T](method: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(method)
     def bounded(*arguments: P.args, **options: P.kwargs) -> T:
-        with head_timeout(total_limit_s(cast("float | UseDefault | None", options.get("timeout_s", default_s)))):
+        timeout_s = cast("float | UseDefault | None", options.get("timeout_s", default_s))
+        with cast("Members", arguments[0])._leader.calling(total_limit_s(timeout_s)):
             return method(*arguments, **options)
 
     return checked(timeout_s=TIME_LIMIT)(bounded)
@@ -100,19 +97,30 @@ class Members:
         members.remove(0)
     """
 
+    _simulated: GroupLeader | None = None
+
     def __init__(self, group: str) -> None:
         """Raises `ConfigError`, `UnsupportedEnvironment`."""
         self._group = check_group(group)
         require_ray()
 
+    @classmethod
+    def _of_simulation(cls, leader: GroupLeader) -> Members:
+        members = cls.__new__(cls)
+        members._group, members._simulated = leader.group, leader
+        return members
+
     @property
     def _leader(self) -> GroupLeader:
         """Not a field, because a stored pickle of this class has only `_group`."""
-        return GroupLeader(self._group)
+        return self._simulated or GroupLeader(self._group)
 
     @_within_timeout
     def list(self, *, timeout_s: float | None = TIMEOUT_S) -> list[MemberRow]:
-        """Returns one row for each slot of the store, as confirmed by the leader.
+        """Returns a `MemberRow` for each slot of the store, in the order of their ids, as confirmed by the leader.
+
+        A row has `id`, `is_` ("voter", "learner" or "empty"), `directory_id`, `leads`, `lag` and `silent_ms`. A voter
+        that is down is still listed, with a growing `silent_ms`. `pandas.DataFrame(members.list())` makes a table.
 
         Args:
             timeout_s: Seconds that the call may take.
@@ -120,7 +128,7 @@ class Members:
         Raises:
             MembershipError: No leader answered in time.
         """
-        view = self._leader.view(Deadline(timeout_s))
+        view = self._leader.view(self._leader.deadline(timeout_s))
         return [_row(view, member) for member in view.members]
 
     @_within_timeout
@@ -148,7 +156,7 @@ class Members:
             MembershipError: The id is already in use, or `timeout_s` has passed. After a timeout the keeper continues
                 to add the member: while it does not vote, call `add` again with its id to keep waiting.
         """
-        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        deadline = self._leader.deadline(timeout_s, FILL_TIMEOUT_S)
         self._require_node(node)
         wanted: list[int] = []  # empty, or the id that `change` has chosen last
 
@@ -194,7 +202,7 @@ class Members:
         Raises:
             MembershipError: `timeout_s` has passed, or a server keeps failing. The keeper continues to fill the slots.
         """
-        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        deadline = self._leader.deadline(timeout_s, FILL_TIMEOUT_S)
         while True:
             view = self._leader.view(deadline)
             moving = {member_id for move in view.moves for member_id in move}
@@ -204,7 +212,7 @@ class Members:
             if not unfilled:
                 break
             self._fill(unfilled[0], None, deadline, on_progress)
-        with printed_progress(self._group, on_progress, "", lambda: "the members are ready") as report:
+        with self._leader.progress(on_progress, "the members are ready") as report:
             wait_for_servers(self._leader, deadline, report)
 
     @_within_timeout
@@ -229,14 +237,15 @@ class Members:
             MembershipError: The store has a `placement`. Or the free machines cannot run a member, or their disks are
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
-        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        deadline = self._leader.deadline(timeout_s, FILL_TIMEOUT_S)
+        self._leader.require_machines("rebalance")
         peers = self._leader.voting_peers(self._leader.view(_for_one_change(deadline)))
         machines = len({peer["node"] for peer in peers})
         spread = min(len(peers), machines + len(self._free_machines(peers, _for_one_change(deadline))))
-        with printed_progress(self._group, on_progress, "", lambda: f"on {spread} machines") as report:
+        with self._leader.progress(on_progress, f"on {spread} machines") as report:
             if spread > machines:
                 self._leader.annotate(lambda old: replace(old, target_spread=max(old.target_spread, spread)), deadline)
-                ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
+                self._leader.wake_keeper()
                 wait_for_spread(self._leader, spread, deadline, report)
             wait_for_servers(self._leader, deadline, report)
         return spread
@@ -253,13 +262,13 @@ class Members:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline = Deadline(timeout_s)
+        deadline = self._leader.deadline(timeout_s)
         member = self._leader.find_member(member_id, deadline)
         self._stop_leading(member.member_id, deadline)
         self._leader.change(lambda view, _: self._removal(view, member, keep_slot=False), deadline)
-        ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
-        while member.member_id in members_with_actors(self._group) and not deadline.has_passed:
-            time.sleep(POLL_S)
+        self._leader.wake_keeper()
+        while self._leader.has_actors(member.member_id) and not deadline.has_passed:
+            deadline.clock.sleep(POLL_S)
 
     @_within_timeout
     def promote(self, member_id: int, *, timeout_s: float | None = TIMEOUT_S) -> None:
@@ -272,7 +281,7 @@ class Members:
         Raises:
             MembershipError: The member does not exist, is already a voter or has not caught up, or its slot is empty.
         """
-        deadline = Deadline(timeout_s)
+        deadline = self._leader.deadline(timeout_s)
         member = self._leader.find_member(member_id, deadline)
         if member.directory_id is None:
             raise MembershipError(
@@ -319,7 +328,7 @@ class Members:
             MembershipError: The member does not exist or is the only voter, or too few of the remaining voters answer
                 to form a majority.
         """
-        deadline = Deadline(timeout_s, FILL_TIMEOUT_S)
+        deadline = self._leader.deadline(timeout_s, FILL_TIMEOUT_S)
         self._require_node(node)
         member = self._leader.find_member(member_id, _for_one_change(deadline))
         if member.voter:
@@ -356,7 +365,7 @@ class Members:
             MembershipError: Leadership did not move to the requested member, the member does not exist, or no leader
                 answered in time.
         """
-        deadline = Deadline(timeout_s)
+        deadline = self._leader.deadline(timeout_s)
         while True:
             view = self._leader.view(deadline)
             if to is not None and view.leader == to:
@@ -394,7 +403,10 @@ class Members:
     # -- steps of the calls -------------------------------------------------------------------------------------------
 
     def _require_node(self, node: str | None) -> None:
-        if node is not None and not any(names(node, each) for each in live_nodes()):
+        if node is None:
+            return
+        self._leader.require_machines("node=")
+        if not any(names(node, each) for each in live_nodes()):
             raise MembershipError(
                 f"no live node matches {node!r}: give a node's address, a node id from `ray list nodes`, or LABEL=VALUE"
             )
@@ -459,14 +471,14 @@ class Members:
                 return  # the leader will remove itself, or reject the removal because it is the last voter
 
     def _fill(self, member_id: MemberId, node: str | None, deadline: Deadline, on_progress: Progress | None) -> None:
-        with printed_progress(self._group, on_progress, "", lambda: f"member {member_id} votes") as report:
+        with self._leader.progress(on_progress, f"member {member_id} votes") as report:
             wait_for_voter(self._leader, member_id, node, deadline, report)
             wait_for_servers(self._leader, deadline, report, member_id)
 
 
 def _for_one_change(deadline: Deadline) -> Deadline:
     """A change gets less time than the whole call, because it either commits quickly or does not commit at all."""
-    return Deadline(min(deadline.left_s, TIMEOUT_S))
+    return Deadline(min(deadline.left_s, TIMEOUT_S), clock=deadline.clock)
 
 
 def _row(view: Membership, member: MemberView) -> MemberRow:

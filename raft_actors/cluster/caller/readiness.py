@@ -6,7 +6,7 @@ minute. A caller that restarted the other members meanwhile would leave no serve
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raft_actors.cluster.members.descriptions import is_ready
 from raft_actors.common.clock import TimeLimit
@@ -30,8 +30,7 @@ class Readiness:
 
     def why_not(self, member_id: MemberId, commit_index: int, deadline: TimeLimit) -> str | None:
         """Returns why this member's server has not applied the log up to `commit_index`; None if it has."""
-        timeout_s = min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline.left_s))
-        server = ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)
+        server = self._status(member_id, min(ANSWER_S_MAX, max(ANSWER_S_MIN, deadline.left_s)))
         if server is None:
             return "its server does not answer"
         first_failure_count = self._first_failure_counts.setdefault(member_id, server["failure_count"])
@@ -45,3 +44,6 @@ class Readiness:
         if server["failure_count"] == first_failure_count:
             return f"its server tries again after this error: {server['failure']}"
         return f"{KEEPS_FAILING}: {server['failure']}"
+
+    def _status(self, member_id: MemberId, timeout_s: float) -> Any:
+        return ask(server_name(self._group, member_id), "status", timeout_s=timeout_s)

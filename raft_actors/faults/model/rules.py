@@ -385,6 +385,16 @@ def with_members(rule: Rule, members: Mapping[Node, int]) -> Rule:
     return replace(rule, src=src, dst=dst)
 
 
+def without_member(rule: Rule, member: int) -> Rule | None:
+    """Returns what remains of the rule when this member's machine is gone. A network names sites, so it remains."""
+    if isinstance(rule, Topology | RoundTrips) or member not in map(member_of_node, nodes_of(rule)):
+        return rule
+    if not isinstance(rule, Partition):
+        return None
+    sides = tuple(filter(None, (tuple(each for each in side if member_of_node(each) != member) for side in rule.sides)))
+    return replace(rule, sides=sides) if len(sides) > 1 else None
+
+
 def check_node(node: object) -> None:
     """Raises `ValueError` for a name that was meant for a member, but would match none of its messages."""
     if not isinstance(node, int | str) or (isinstance(node, str) and node.isdecimal()):

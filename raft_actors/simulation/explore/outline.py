@@ -131,7 +131,7 @@ class _Watcher:
         self._is_done = True
         sim, outline = self._sim, self._outline
         outline.length_s = sim.now_s - self._began_us / 1e6
-        outline.members = len(sim._world.members)
+        outline.members = len(sim._world.genesis.configuration.members)
         silent = {label for label, task in sim._tasks.items() if task.is_remote} - self._callers
         outline.clients = [label for label in sim._recorder.clients if label not in silent]
         outline.drivers = sim._ray.drivers  # a task may turn out to be one after `heal`

@@ -4,6 +4,7 @@ The files come in two layers. The lower one only queues work, so that a test can
 
     peer.py, writers.py, transfers.py    the peer's engine, its writes, and the slices of its snapshots
     memory_storage.py                    the disk
+    invitable.py                         a new member, until the leader invites it
 
 The upper one schedules that work on the timeline:
 

@@ -12,6 +12,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.status import PeerState, not_running
 from raft_actors.protocol.application_messages import NotReady
 from raft_actors.simulation.durations import draw_us
+from raft_actors.simulation.member.invitable import InvitableMember
 from raft_actors.simulation.member.memory_storage import MemoryDisk, MemoryStorage
 from raft_actors.simulation.member.server import ServerProcess, ServersMember
 from raft_actors.simulation.member.surroundings import PeerCall, TimedSurroundings
@@ -21,7 +22,7 @@ from raft_actors.simulation.timeline import MemberClock, SimulatedProcess
 from raft_actors.storage.interface import Storage
 
 
-class SimulatedMember(ServersMember):
+class SimulatedMember(ServersMember, InvitableMember):
     """One machine, whose disk outlives its processes. `only` selects the peer or the server, and None both."""
 
     def __init__(
@@ -40,6 +41,10 @@ class SimulatedMember(ServersMember):
         """Why the engine has stopped this member. Its peer then stays down."""
         self.machine_error: BaseException | None = None
         """The exception of the user's class, if that was the reason."""
+        self.is_retired = False
+        """Whether the machine is switched off permanently."""
+        self.is_empty_paused = False
+        """Whether the process that waits for an invitation is paused."""
         self._make_machine = make_machine
 
     @property
@@ -67,11 +72,13 @@ class SimulatedMember(ServersMember):
 
     def pause(self, only: ProcessKind | None = None) -> None:
         """Pauses running processes, as SIGSTOP does."""
+        self.is_empty_paused |= only != "server" and self.empty is not None
         for process in self._processes(only):
             process.paused = True
 
     def resume(self, only: ProcessKind | None = None) -> None:
         """Resumes paused processes."""
+        self.is_empty_paused &= only == "server"
         for process in self._processes(only):
             if process.paused:
                 self.world.timeline.resume(process)
@@ -90,10 +97,10 @@ class SimulatedMember(ServersMember):
     # -- the peer -----------------------------------------------------------------------------------------------------
 
     def start_peer(self) -> None:
-        if self.peer is None and self.failure is None:
+        if self.peer is None and self.empty is None and self.failure is None and not self.is_retired:
             storage = MemoryStorage.open(self.disk, group=self.world.genesis.group, member_id=self.number)
-            storage.write_genesis(self.world.genesis)
-            self._run_peer(storage)
+            genesis = self.world.genesis
+            self.start_on(storage, genesis if genesis.configuration.find_directory(self.disk.directory_id) else None)
 
     def _run_peer(self, storage: Storage) -> None:
         self.peer = peer = self._new_peer(storage)
@@ -105,6 +112,9 @@ class SimulatedMember(ServersMember):
 
     def kill_peer(self) -> None:
         """Kills the peer. A write that has not ended is lost."""
+        if self.empty is not None:
+            self.empty.close()
+        self.empty, self.is_empty_paused = None, False
         if self.peer is not None:
             self.peer.storage.close()
             self._end_peer(self.peer)
@@ -118,7 +128,7 @@ class SimulatedMember(ServersMember):
     # -- the server ---------------------------------------------------------------------------------------------------
 
     def start_server(self) -> None:
-        if self.application is None:
+        if self.application is None and not self.is_retired:
             self.application = self._new_server()
             self.world.observer.process_started(self.member_id, "server")
 
@@ -143,7 +153,11 @@ class SimulatedMember(ServersMember):
     # -- what arrives -------------------------------------------------------------------------------------------------
 
     def arrives(self, call: PeerCall, content: Any) -> None:
-        if self.peer is None:
+        if self.is_empty_paused:
+            self.world.network.fail(call)  # the leader repeats its invitation
+        elif self.empty is not None:
+            self._empty_is_called(call, content)
+        elif self.peer is None:
             self.world.network.fail(call, is_callee_dead=True)
         else:
             self.peer.handle(self.peer.receive, call, content)

@@ -24,9 +24,6 @@ class AdministeredPeer(PeerProcess):
 
     def __init__(self, *arguments: Any) -> None:
         self.saves: dict[int, Callable[[SaveAnswer], object]] = {}
-        self.questions: dict[int, Callable[[Any], object]] = {}
-        """The callback of each open request. Only a transfer stays open between two events."""
-        self._question_count = 0
         super().__init__(*arguments)
 
     def ask_change(
@@ -48,24 +45,18 @@ class AdministeredPeer(PeerProcess):
                 index = state.commit_index - state.settings.promotion_lag_max
                 self.world.checks.promoted(change.directory_id, state.current_term, index)
 
-        if self._ask(partial(ChangeRequested, made_for=made_for, change=change), check) in self.questions:
+        if self.ask(partial(ChangeRequested, made_for=made_for, change=change), check) in self.questions:
             raise Violation(RULE, f"{change} was not answered")
 
     def ask_transfer(self, to: DirectoryId | None, known: Callable[[TransferEnded], object]) -> None:
         """Requests a leadership transfer."""
-        self._ask(partial(TransferRequested, to=to), known)
-
-    def _ask(self, question: Callable[..., Any], known: Callable[[Any], object]) -> int:
-        self._question_count = question_id = self._question_count + 1
-        self.questions[question_id] = known
-        self.engine.ask(question_id, question)
-        return question_id
+        self.ask(partial(TransferRequested, to=to), known)
 
     def answered(self, answer: Answer) -> None:
         """Receives the engine's answer to a change or a transfer."""
         if answer.question_id not in self.questions:
             raise Violation(RULE, f"question {answer.question_id} was not asked, or is answered again: {answer}")
-        self.questions.pop(answer.question_id)(answer)
+        super().answered(answer)
 
     def save_snapshot(self, known: Callable[[SaveAnswer], object] = lambda _: None) -> None:
         """Requests a snapshot."""

@@ -11,7 +11,7 @@ from raft_actors.peer.engine import PeerEngine
 from raft_actors.simulation.member.member import SimulatedMember
 from raft_actors.simulation.member.surroundings import PeerCall
 from raft_actors.storage.interface import Storage
-from tests.simulation.group.member import InvitableMember
+from tests.simulation.group.member import CheckedMember
 from tests.simulation.sim.clocks import skewed_clock
 from tests.simulation.sim.disks import Disk
 from tests.simulation.sim.machine import WatchedServer
@@ -25,7 +25,7 @@ HELD_MAX: Final = 64
 """The most calls that are held for a process that is down. This exceeds a call window."""
 
 
-class FaultyMember(SimulatedMember, InvitableMember):
+class FaultyMember(SimulatedMember, CheckedMember):
     """One machine of a simulation."""
 
     world: Simulation
@@ -50,8 +50,6 @@ class FaultyMember(SimulatedMember, InvitableMember):
         """Its log is damaged: it stays down."""
         self.damaged = False
         """Its disk does not hold what it promised."""
-        self.buried = False
-        """Its machine is switched off permanently."""
         self._held: list[tuple[PeerCall, Any]] = []
 
     @property
@@ -80,7 +78,7 @@ class FaultyMember(SimulatedMember, InvitableMember):
 
     def start_peer(self, storage: Storage | None = None) -> None:
         """A new process on the disk, unless one runs or the disk is beyond use."""
-        if self.peer is not None or self.empty is not None or self.failed or self.buried:
+        if self.peer is not None or self.empty is not None or self.failed or self.is_retired:
             return
         storage = storage or self._open()
         if storage is not None:
@@ -182,7 +180,7 @@ class FaultyMember(SimulatedMember, InvitableMember):
 
     def bury(self) -> None:
         """Switches the machine off permanently, which also cancels scheduled restarts."""
-        self.buried = True
+        self.is_retired = True
         self.end_peer("is buried")
         self.end_server("is buried")
 
@@ -196,11 +194,6 @@ class FaultyMember(SimulatedMember, InvitableMember):
 
     # -- the application ----------------------------------------------------------------------------------------------
 
-    def start_server(self) -> None:
-        """A new application process, without state."""
-        if not self.buried:
-            super().start_server()
-
     def _new_server(self) -> WatchedServer:
         return WatchedServer(self)
 
@@ -213,9 +206,7 @@ class FaultyMember(SimulatedMember, InvitableMember):
     # -- what arrives -------------------------------------------------------------------------------------------------
 
     def arrives(self, call: PeerCall, content: Any) -> None:
-        if self.empty is not None:
-            self._empty_is_called(call, content)
-        elif self.peer is None and self._holds_calls():
+        if self.empty is None and self.peer is None and self._holds_calls():
             self._held.append((call, content))
         else:
             super().arrives(call, content)

@@ -148,7 +148,7 @@ class Moving(Leader):
 
 @pytest.fixture(autouse=True)
 def nothing_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(membership, "members_with_actors", lambda group: [])
+    monkeypatch.setattr(GroupLeader, "has_actors", lambda *_: False)
     for module in ("membership", "leader", "member_waits"):
         monkeypatch.setattr(f"raft_actors.cluster.caller.{module}.POLL_S", 0.001)
 
@@ -429,7 +429,7 @@ class Crowded(Leader):
         monkeypatch.setattr(membership, "group_options", lambda *_: running)
         monkeypatch.setattr(membership, "live_nodes", lambda: nodes)
         monkeypatch.setattr(membership, "survey_from_job", lambda *_: reports)
-        monkeypatch.setattr(membership, "ask", lambda *_, **__: None)
+        monkeypatch.setattr(GroupLeader, "wake_keeper", lambda _: None)
 
     @property
     def target_spread(self) -> int:

@@ -18,7 +18,6 @@ from raft_actors.cluster.caller import (
     backup,
     first_write,
     leader,
-    member_waits,
     member_work,
     membership,
     readiness,
@@ -50,7 +49,7 @@ class SlowMember:
         self.server_at: Callable[[int], Any] = lambda _: {"attached": True, "applied_index": 9}
         self.lines: list[str] = []
         self.peer = Mock()
-        for module in (deadline, member_work, first_write, membership, leader, member_waits, backup):
+        for module in (deadline, member_work, first_write, backup):
             self.patch(module, time=SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep))
         self.patch(
             member_work,
@@ -124,7 +123,6 @@ class SlowMember:
             return SimpleNamespace(members=[learner], moves=(), commit_index=9, member=lambda _: learner)
 
         self.patch(membership, require_ray=lambda: None)
-        self.patch(member_waits, find_actor=lambda _: None)
         self.patch(readiness, ask=lambda *_, **__: (row := self.server_at(self.now_s)) and {"failure_count": 0, **row})
         self.patch(leader.GroupLeader, view=view)
         membership.Members("g").wait_for_all(timeout_s=timeout_s, on_progress=self.lines.append)

@@ -355,7 +355,7 @@ def test_a_users_state_machine_survives_its_first_leader() -> None:
         sim._world.members[0].kill()
         assert sim.gather(group.aio.submit(b"2")) == [b"7"]
         assert [group.query(b"")] == sim.gather(group.aio.query(b"")) == [b"7"]
-        for call in ("flush", "status", "shutdown", "__reduce__", "peers", "servers", "membership"):
+        for call in ("flush", "status", "shutdown", "__reduce__", "peers", "servers"):
             with pytest.raises(raft_actors.UnsupportedEnvironment, match="on Ray"):
                 getattr(group, call)()
         with pytest.raises(raft_actors.UnsupportedEnvironment, match="on Ray"):
