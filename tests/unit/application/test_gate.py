@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -10,7 +12,9 @@ import pytest
 from raft_actors import Durations, kv, simulate
 from raft_actors.application import server
 from raft_actors.application.applier import Applier
-from raft_actors.application.gate import LATE_CLIENTS_MAX, TIMEOUT_MS_MIN, WAIT_S_MAX, Gate
+from raft_actors.application.gate import GAP_S_MIN, LATE_CLIENTS_MAX, TIMEOUT_MS_MIN, WAIT_S_MAX, Gate
+from raft_actors.client.sender import LOOP_PAUSES
+from raft_actors.core.types import WriteClass
 from raft_actors.protocol.client_messages import decode_submit
 
 
@@ -108,24 +112,53 @@ def test_a_caller_that_never_returns_holds_the_others_up_only_briefly(operation:
     assert max(ended_s[number + 1] - ended_s[number] for number in range(10, 29)) < 0.015
 
 
-def test_the_renewals_of_a_client_in_a_loop_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    flags: dict[str, list[bool]] = {"ORDINARY": [], "URGENT": []}
+def test_a_crowd_holds_back_no_renewal_and_no_hurried_call_and_others_only_briefly(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The crowd's callers return one after the other, so that waits reach their limit."""
+    arrived: set[str] = set()
+    held: set[str] = set()
+    kinds: dict[object, str] = {}
+    held_since_ms: dict[Applier, int] = {}
+    waits_ms: list[int] = []
+    next_proposal = Applier.next_proposal
 
     def decode(data: bytes) -> Any:
         attempt, timeout_ms = decode_submit(data)
-        flags[attempt.write_class.name].append(attempt.is_in_loop)
+        is_renewal = attempt.write_class is WriteClass.URGENT
+        kinds[attempt.key] = kind = "renewal" if is_renewal else "hurried" if timeout_ms < TIMEOUT_MS_MIN else "other"
+        arrived.add(kind)
         return attempt, timeout_ms
 
-    async def hold_and_put(store: kv.Client) -> None:
-        async with store.aio.lock("lock", ttl_s=5):
-            with monkeypatch.context() as patch:
-                patch.setattr(server, "decode_submit", decode)
-                await repeat(call_of(store, "put"), 60, float)
+    def propose(applier: Applier, preface: bytes | None, *, now_ms: int, is_held: bool) -> Any:
+        if is_held and applier.has_queued:
+            held.update(kinds[key] for key in applier._proposals._queue)
+            held_since_ms.setdefault(applier, now_ms)
+        elif applier in held_since_ms:
+            waits_ms.append(now_ms - held_since_ms.pop(applier))
+        return next_proposal(applier, preface, now_ms=now_ms, is_held=is_held)
 
-    with simulate(seed=1, durations=Durations(disk_ms=(40, 40))) as sim:
-        sim.gather(hold_and_put(sim.connect()))
-    assert all(flags["ORDINARY"][10:])
-    assert set(flags["URGENT"]) == {False}
+    async def hurry(store: kv.Client) -> None:
+        await repeat(call_of(store, "put"), 6, float)  # so that only its timeout keeps it from waiting
+        for _ in range(4):
+            await asyncio.sleep(0.13)
+            await store.aio.put("hurried", 1, timeout_s=(TIMEOUT_MS_MIN - 1) / 1000)
+
+    with simulate(seed=1, durations=Durations(disk_ms=(20, 20))) as sim:
+        hurried, *crowd = (sim.connect(f"caller-{number}") for number in range(7))
+        for number, store in enumerate((hurried, *crowd)):
+            store.put("key", 0)
+            sim.faults.delay((max(0, number - 1) * 4,) * 2, src=f"caller-{number}")
+        with ExitStack() as leases, monkeypatch.context() as patch:
+            for store in crowd:
+                leases.enter_context(store.lease(ttl_s=5))
+            sim.sleep(0.7)  # so that the renewals are due while the crowd calls
+            patch.setattr(server, "decode_submit", decode)
+            patch.setattr(Applier, "next_proposal", propose)
+            sim.gather(hurry(hurried), *(repeat(call_of(store, "put"), 25, float) for store in crowd))
+    assert arrived == {"renewal", "hurried", "other"}
+    assert held == {"other"}
+    assert WAIT_S_MAX / 2 < max(waits_ms) / 1000 <= WAIT_S_MAX + GAP_S_MIN
 
 
 def test_a_lone_caller_never_waits_although_its_repeats_are_answered_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +179,7 @@ def test_a_lone_caller_never_waits_although_its_repeats_are_answered_too(monkeyp
     assert set(held) == {False}
 
 
-def test_a_loop_begins_after_four_prompt_operations_and_survives_one_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_loop_begins_after_four_prompt_operations_and_outlasts_some_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     flags: list[bool] = []
 
     def decode(data: bytes) -> Any:
@@ -157,7 +190,7 @@ def test_a_loop_begins_after_four_prompt_operations_and_survives_one_pause(monke
         store = sim.connect()
         store.put("key", 0)
         monkeypatch.setattr(server, "decode_submit", decode)
-        for pause_s in (0.005, *[0] * 10, 0.005, 0.005):
+        for pause_s in (0.005, *[0, 0, 0.005] * 3, *[0] * 4, *[0.005] * LOOP_PAUSES):
             sim.sleep(pause_s)
             store.put("key", 0)
-    assert flags == [False] * 4 + [True] * 8 + [False]
+    assert flags == [False] * 12 + [True] * (1 + LOOP_PAUSES) + [False]
