@@ -287,9 +287,12 @@ class RayServers(Servers):
         server, dst = self._servers.get(member_id), f"s{member_id}"
         if server is None or not is_current(server.connection) or not self._wire.is_clear(dst, method):
             raise NotSent
+        route = server.link or server.relay
+        if self._wire is DIRECT and not self._records.recorder.enabled:  # most calls: nothing to withhold or record
+            return route.exchange(_KINDS[method], data, timeout_s)
         until_s = time.monotonic() + timeout_s
         record = self._records.begin(member_id, method, len(data), operations=1)
-        answer = (server.link or server.relay).exchange(_KINDS[method], data, timeout_s)
+        answer = route.exchange(_KINDS[method], data, timeout_s)
         is_withheld = not self._wire.receive(dst, method, len(data), answer, until_s, partial(record, "dropped"))
         if answer is not None and not is_withheld:
             record("ok")

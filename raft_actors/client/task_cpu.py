@@ -46,12 +46,11 @@ that the signal's handler raises."""
 
 def can_release() -> bool:
     """Whether this is a task's main thread. Drivers hold no CPU, and Ray releases none for actors or other threads."""
-    return (
-        is_worker()
-        and threading.current_thread() is threading.main_thread()
-        and _state.source is None  # else this is a signal handler that interrupts a wait
-        and runtime_context().get_actor_id() is None
-    )
+    if _state.is_actor or not is_worker() or threading.current_thread() is not threading.main_thread():
+        return False
+    # With a source, this is a signal handler that interrupts a task's wait. Asking Ray is slow, and an actor stays one.
+    _state.is_actor = _state.source is None and runtime_context().get_actor_id() is not None
+    return _state.source is None and not _state.is_actor
 
 
 def release_until(source: object, is_ready: Callable[[], bool], until_s: float, servers: Sequence[Any]) -> None:
@@ -107,6 +106,7 @@ class _State:
     """The state of the main thread's current wait. Only the main thread writes these fields."""
 
     def __init__(self) -> None:
+        self.is_actor = False
         self.source: object = None
         """What the main thread waits for, as given to `release_until`; None while it does not wait."""
         self.gate: Any = None

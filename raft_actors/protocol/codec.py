@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from itertools import islice
-from operator import call
 from types import NoneType, UnionType
 from typing import (
     Any,
@@ -234,8 +233,11 @@ def _pair_for_dataclass(kind: type[Any]) -> _Pair:
     names = [field.name for field in fields(kind)]
     pairs = [_pair_for(hints[name]) for name in names]
     packs = [pack for pack, _ in pairs]
-    unpacks = [unpack for _, unpack in pairs]
     is_plain = all(pack is _as_is for pack in packs)
+    # Generated as `dataclasses` generates `__init__`, because a loop over the fields takes twice as long.
+    arguments = ", ".join(f"{name}=unpack_{name}(value[{number}])" for number, name in enumerate(names))
+    unpacks = {f"unpack_{name}": unpack for name, (_, unpack) in zip(names, pairs, strict=True)}
+    build = eval(f"lambda value: kind({arguments})", {"kind": kind, **unpacks})
 
     def pack_dataclass(message: Any) -> list[Any]:
         values = [getattr(message, name) for name in names]
@@ -244,7 +246,7 @@ def _pair_for_dataclass(kind: type[Any]) -> _Pair:
     def unpack_dataclass(value: Any) -> Any:
         if type(value) is not list or len(value) != len(unpacks):
             raise _unexpected(f"the {len(unpacks)} fields of {kind.__name__}", value)
-        return kind(**dict(zip(names, map(call, unpacks, value))))  # noqa: B905, B912 - `strict=` is slow
+        return build(value)
 
     return pack_dataclass, unpack_dataclass
 
@@ -285,6 +287,8 @@ NESTING_MAX: Final = 1_024
 def join_fragments(fragments: Sequence[bytes]) -> bytes:
     """Encodes up to `ITEMS_MAX` byte strings as one."""
     assert len(fragments) <= ITEMS_MAX, f"{len(fragments)} fragments at once; at most {ITEMS_MAX}"
+    if len(fragments) == 1:  # every blocking call has one, and a packer costs more to create than to use
+        return b"".join((b"\x91", bytes_head(len(fragments[0])), fragments[0]))
     return bytes(msgpack.packb(fragments))
 
 
@@ -317,6 +321,8 @@ def split_fragments(data: bytes, start: int = 0, end: int | None = None) -> list
     soon as msgpack has built a second list, a map or an extension.
     """
     view = memoryview(data)[start:end]
+    if len(view) > 2 and view[0] == 0x91 and view[1] == 0xC4 and view[2] == len(view) - 3:  # one short fragment
+        return [view[3:].tobytes()]
     lists: list[list[Any]] = []
 
     def reject_second_list(found: list[Any]) -> list[Any]:

@@ -155,6 +155,15 @@ class TestFragments:
     def test_fragments_round_trip(self, fragments: list[bytes], before: bytes) -> None:
         assert split_fragments(before + join_fragments(fragments), len(before)) == fragments
 
+    @pytest.mark.parametrize("length", [0, 1, 255, 256, 2**16 - 1, 2**16])
+    def test_a_lone_fragment_has_the_bytes_of_msgpack_and_is_checked_like_many(self, length: int) -> None:
+        data = join_fragments([fragment := bytes(length)])
+        assert data == msgpack.packb([fragment])
+        assert split_fragments(b"head" + data + b"tail", 4, -4) == [fragment]
+        for damaged in (data[:-1], data + b"x", b"\x92" + data[1:]):
+            with pytest.raises(Malformed):
+                split_fragments(damaged)
+
     @pytest.mark.parametrize("data", [b"", msgpack.packb("text"), msgpack.packb(["text"]), msgpack.packb([1]), b"\x91"])
     def test_anything_but_a_list_of_bytes_is_malformed(self, data: bytes) -> None:
         with pytest.raises(Malformed):
