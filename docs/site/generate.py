@@ -2,12 +2,19 @@
 
 python docs/site/generate.py write FOLDER    one file for each `<!-- generated: NAME -->` of a page
 python docs/site/generate.py check SITE      every public name has an entry, and no internal wrapper shows
+python docs/site/generate.py index PAGES     renews the indexes of the pages in this folder (`make fix`)
+
+In a clone, a page has no entries. So an *index* follows each marker, which lists the names and their source files. The
+site shows the entries in its place (hooks.py).
 """
 
 from __future__ import annotations
 
+import ast
+import functools
 import html
 import inspect
+import os
 import re
 import sys
 from collections import defaultdict
@@ -22,6 +29,8 @@ from raft_actors.analysis.__main__ import main as raft_analysis
 from raft_actors.kv import testing
 from raft_actors.kv.cli.main import cli as raft_kv
 
+ROOT = Path(__file__).resolve().parents[2]
+MARKER = re.compile(r"^<!-- generated: (\S+) -->\n(?:In a clone, .*?<!-- end -->\n)?", re.MULTILINE | re.DOTALL)
 PART_OF_PACKAGE = {
     kv: "store",
     kv.admin: "admin",
@@ -105,6 +114,46 @@ def entries() -> dict[str, str]:
     return parts
 
 
+@functools.cache
+def imports_of(path: Path) -> dict[str, tuple[str, str]]:
+    """Maps each name that the file imports from raft-actors to its module, and its name there."""
+    return {
+        alias.asname or alias.name: (node.module, alias.name)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("raft_actors")
+        for alias in node.names
+    }
+
+
+def source_of(module: str, name: str) -> Path:
+    """The file that defines a name of this module. Follows the imports, because a constant has no `__module__`."""
+    path = (ROOT / module.replace(".", "/")).resolve()  # raft_actors/kv is a link to kv
+    path = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    return source_of(*imports_of(path)[name]) if name in imports_of(path) else path
+
+
+def indexed(page: Path) -> str:
+    """The page's text, with a current index after the marker of each part that has entries."""
+    parts = entries()
+
+    def index(marker: re.Match[str]) -> str:
+        paths = re.findall(r"^::: (\S+)", parts.get(marker[1], ""), re.MULTILINE)
+        paths = [path for path in paths if path not in sys.modules]  # without the packages' own entries
+        if not paths:
+            return marker[0]
+        names: dict[Path, list[str]] = defaultdict(list)
+        for package, _, name in (path.rpartition(".") for path in paths):
+            names[source_of(package, name)].append(f"`{name}`")
+        rows = "".join(
+            f"- [{file.relative_to(ROOT)}]({os.path.relpath(file, page.parent)}): {', '.join(dict.fromkeys(each))}\n"
+            for file, each in names.items()
+        )
+        advice = f'In a clone, call `help("{paths[0]}")` and so on, or read the docstrings in these files:'
+        return f"<!-- generated: {marker[1]} -->\n{advice}\n\n{rows}\n<!-- end -->\n"
+
+    return MARKER.sub(index, page.read_text())
+
+
 def public_errors() -> dict[type[raft_actors.RaftActorsError], str]:
     """Each public error with the path of its entry in the reference."""
     names = public_names() | {
@@ -162,5 +211,8 @@ if __name__ == "__main__":
     action, folder = sys.argv[1:]
     if action == "write":
         write(Path(folder))
+    elif action == "index":
+        for each in Path(folder).resolve().rglob("*.md"):
+            each.write_text(indexed(each))
     else:
         sys.exit("\n".join(faults_of(Path(folder))) or 0)

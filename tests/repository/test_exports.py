@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import pydoc
 import re
 import runpy
 import sys
@@ -19,6 +20,7 @@ import raft_actors
 from raft_actors import analysis, faults, kv, serve
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors import store
+from tests.support.repository.blocks import DOCS
 
 PACKAGES = [raft_actors, kv, kv.admin, kv.errors, kv.types, analysis, faults]
 PUBLIC = {f"{package.__name__}.{name}": getattr(package, name) for package in PACKAGES for name in package.__all__}
@@ -105,8 +107,22 @@ def test_a_documented_error_can_be_imported_from_the_package_of_its_call(package
     assert all(getattr(module, name) is ERRORS[name] for _, name in documented)
 
 
-def test_the_reference_shows_every_public_error_once_with_what_to_do() -> None:
-    generate = runpy.run_path(str(Path(__file__).parents[2] / "docs/site/generate.py"))
+@pytest.fixture(scope="module")
+def generate() -> dict[str, Any]:
+    return runpy.run_path(str(DOCS / "site" / "generate.py"))
+
+
+def test_each_api_page_says_where_its_names_are_documented(generate: dict[str, Any]) -> None:
+    pages = {page: page.read_text() for page in (DOCS / "reference").rglob("*.md")}
+    assert not [page.name for page, text in pages.items() if generate["indexed"](page) != text], "run `make fix`"
+    for page in (DOCS / "reference" / "api").glob("*.md"):
+        examples = re.findall(r'`help\("(\S+)"\)`', pages[page])
+        assert examples, page.name
+        assert all(inspect.getdoc(pydoc.locate(name) or pytest.fail(name)) for name in examples)
+    assert "(../../../kv/lifecycle.py): `start`" in pages[DOCS / "reference" / "api" / "store.md"]
+
+
+def test_the_reference_shows_every_public_error_once_with_what_to_do(generate: dict[str, Any]) -> None:
     rows = generate["error_tree"]().splitlines()[2:]
     exported = {name for name in (*serve.__all__, *(path.rpartition(".")[2] for path in PUBLIC)) if name in ERRORS}
     assert sorted(row.split("`")[1] for row in rows) == sorted(exported)
