@@ -6,6 +6,8 @@ the members' data is deleted.
 
 A flaw that either finds counts as a loss only after a new *survey*, an analysed listing of the bucket, has confirmed
 it. The uploader then repairs the archive with a new snapshot.
+
+A check takes up to 11 requests on S3.
 """
 
 from __future__ import annotations
