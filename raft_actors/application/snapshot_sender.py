@@ -22,6 +22,8 @@ from raft_actors.protocol.slices import Slice, StateSlicer
 
 LOG: Final = logging.getLogger("raft_actors.application")
 
+SLICE_S_MAX: Final = 1.0
+"""A slice that takes longer to gather is sent short."""
 IDLE_S_MAX: Final = 30.0
 """A snapshot is released when the peer has requested no slice of it for this long."""
 

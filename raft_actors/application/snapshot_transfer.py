@@ -18,7 +18,7 @@ from ray.exceptions import RayError
 
 from raft_actors.application.applier import Applier
 from raft_actors.application.snapshot_download import SLICE_TIMEOUT_S, SnapshotDownload, snapshot_gone
-from raft_actors.application.snapshot_sender import OutgoingSnapshot, SliceReceiver, SnapshotSender
+from raft_actors.application.snapshot_sender import SLICE_S_MAX, OutgoingSnapshot, SliceReceiver, SnapshotSender
 from raft_actors.application.watchdog import Watchdog
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.network.head import check_head
@@ -29,8 +29,6 @@ from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, SLICE_REQUEST, 
 
 STEP_S: Final = 0.001
 """How long reading a state may block the event loop at a time."""
-SLICE_S_MAX: Final = 1.0
-"""A slice that takes longer to gather is sent short."""
 LOOKUP_S_MAX: Final = 2.0
 """How long the peer's handle is waited for; without it slices go over the socket."""
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
-from raft_actors.common.checks import MILLISECONDS, checked, each
+from raft_actors.common.checks import MILLISECONDS, checked, each, number
 from raft_actors.errors import ConfigError
+from raft_actors.simulation.timeline import EventTimeline
 
 RangeMs: TypeAlias = tuple[float, float]
+_MB_PER_S: Final = number("megabytes a second from 0.001 to 1e9, or None for no limit", lambda mb: 0.001 <= mb <= 1e9)
 
 
 def _range_ms(name: str, value: object) -> RangeMs:
@@ -28,13 +30,17 @@ def _range_ms(name: str, value: object) -> RangeMs:
     step_ms=_range_ms,
     restart_ms=_range_ms,
     dead_call_ms=_range_ms,
+    link_mb_per_s=_MB_PER_S,
+    disk_mb_per_s=_MB_PER_S,
+    snapshot_mb_per_s=_MB_PER_S,
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Durations:
-    """How long things take in a simulation without faults. Each field has the least and the most milliseconds.
+    """How long things take in a simulation without faults. A range has the least and the most milliseconds.
 
     For example, `Durations(link_ms=(10, 15))` puts the members 10 to 15 ms apart. Each message or write draws its own
-    time, uniformly from the range. There is no model of the CPU, so nothing takes longer under load.
+    time, uniformly from the range. Its bytes take further time only if you limit a throughput, in millions of bytes a
+    second. They then queue behind earlier ones. There is no model of the CPU.
 
     The defaults are fitted only to the median latency without faults, of three members on Ray on two cores.
 
@@ -46,9 +52,13 @@ class Durations:
         step_ms: A server's work on one call from a client or from its peer.
         restart_ms: From the death of a process until Ray has started its successor.
         dead_call_ms: From a call to a dead process until Ray reports the failure.
+        link_mb_per_s: The bandwidth from any member or client to any other. As with `delay`, a message that is queued
+            is on its way: no later fault stops it.
+        disk_mb_per_s: How fast each member's disk writes. The log and the snapshots share that. Reading is free.
+        snapshot_mb_per_s: How fast a server takes or restores a snapshot. While it takes one, it serves its callers.
 
     Raises:
-        ConfigError: A field is not a pair of milliseconds.
+        ConfigError: A range is not a pair of milliseconds, or a throughput is not a positive number.
     """
 
     link_ms: RangeMs = (0.9, 2.1)
@@ -58,6 +68,25 @@ class Durations:
     step_ms: RangeMs = (0, 0)
     restart_ms: RangeMs = (1500, 2500)
     dead_call_ms: RangeMs = (1300, 1900)
+    link_mb_per_s: float | None = None
+    disk_mb_per_s: float | None = None
+    snapshot_mb_per_s: float | None = None
+
+
+@dataclass(slots=True)
+class Throughput:
+    """A link, a disk or a server, through which bytes pass in their order."""
+
+    _timeline: EventTimeline
+    mb_per_s: float | None
+    _free_at_us: float = 0
+
+    def queue_us(self, size: int) -> int:
+        """Queues this many bytes, and returns how long it is until they have passed."""
+        if self.mb_per_s is None:
+            return 0
+        self._free_at_us = max(self._free_at_us, self._timeline.now_us) + size / self.mb_per_s
+        return round(self._free_at_us) - self._timeline.now_us
 
 
 def draw_us(rng: Random, range_ms: RangeMs) -> int:

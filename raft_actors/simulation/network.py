@@ -7,15 +7,16 @@ than once, and each duplicate is handled.
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from raft_actors.core.types import MemberId
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Part
+from raft_actors.faults.model.rules import LOST_CALL_TIMEOUT_MS, Message, Part, member_of_node
 from raft_actors.faults.model.transit import HeldCall
-from raft_actors.simulation.durations import RangeMs, draw_us
+from raft_actors.simulation.durations import RangeMs, Throughput, draw_us
 from raft_actors.simulation.member.surroundings import BaseMember, PeerCall, SimulatedCall, TimedSurroundings
 from raft_actors.simulation.observer import ObservedCall
 from raft_actors.simulation.timeline import SimulatedProcess
@@ -40,6 +41,8 @@ class SimulatedNetwork:
         self._timeline = world.timeline
         self._rng = world.rng
         self._link_ms = world.durations.link_ms
+        self._mb_per_s = world.durations.link_mb_per_s
+        self._links = defaultdict[object, Throughput](partial(Throughput, world.timeline, self._mb_per_s))
         self._held: dict[int, _Held] = {}
         self._held_numbers = itertools.count(1)
 
@@ -91,11 +94,15 @@ class SimulatedNetwork:
         """Sends a request or a reply. `arrive(content)` becomes an event of `receiver`, once for each copy.
 
         Returns the number of copies."""
-        effect = self._plan.outcome(message, self._rng, len(content) if type(content) is bytes else 0)
+        size = len(content) if type(content) is bytes else 0
+        effect = self._plan.outcome(message, self._rng, size)
 
         def deliver() -> None:
             for delay_ms in effect.delays_ms:
-                self._timeline.after(1000 * delay_ms + draw_us(self._rng, latency_ms), receiver, arrive, content)
+                delay_us = 1000 * delay_ms + draw_us(self._rng, latency_ms)
+                if self._mb_per_s is not None:
+                    delay_us += self._links[member_of_node(message.src), member_of_node(message.dst)].queue_us(size)
+                self._timeline.after(delay_us, receiver, arrive, content)
 
         if effect.held_until_healed:
             seen = HeldCall(next(self._held_numbers), message, self._timeline.now_us // 1000)

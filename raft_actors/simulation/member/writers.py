@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from raft_actors.core.effects import Compact, Persist, Record
+from raft_actors.core.effects import Append, Compact, Persist, Record
 from raft_actors.peer.daemons.queues import Job
 from raft_actors.peer.disk.schedule import DiskSchedule, in_groups
 from raft_actors.peer.snapshots.files import (
@@ -20,6 +20,7 @@ from raft_actors.peer.snapshots.files import (
     SnapshotFileWriter,
     StoreSlice,
 )
+from raft_actors.simulation.durations import Throughput
 from raft_actors.simulation.member.surroundings import BaseMember, TimedMember
 from raft_actors.simulation.observer import SnapshotStep
 from raft_actors.simulation.timeline import SECOND_US, SimulatedProcess, TimelineAlarm
@@ -113,6 +114,7 @@ class TimedLogWriter(QueuedLogWriter):
         self.write_count = 0
         self.write_s = 0.0
         """How many write groups were synced, and how long that took in total."""
+        self.disk = Throughput(member.world.timeline, member.world.durations.disk_mb_per_s)
         self._world = member.world
         self._process = process
         self._run = run
@@ -141,10 +143,13 @@ class TimedLogWriter(QueuedLogWriter):
             return
         self._began_us, usual_us = world.timeline.now_us, world.disk_us(self._member)
         if isinstance(self.waiting[0], Persist):
+            self.begin()
+            sizes = (entry.size_bytes for each in self.writing if isinstance(each, Append) for entry in each.entries)
+            usual_us += self.disk.queue_us(sum(sizes)) if self.disk.mb_per_s else 0
             world.syncs.begin(self._process, self._member.member_id, usual_us, self._done)
         else:
             world.timeline.after(usual_us, self._process, self._done)
-        self.begin()
+            self.begin()
 
     def _done(self) -> None:
         if isinstance(self.doing, Persist):
@@ -211,6 +216,8 @@ class TimedSnapshotWriter(QueuedSnapshotWriter):
             return
         self.begin()
         usual_us = self._world.disk_us(self._member, self.doing)
+        if isinstance(self.doing, StoreSlice):
+            usual_us += self._log_writer.disk.queue_us(len(self.doing.data))
         if isinstance(self.doing, NameSnapshot):  # the only operation that syncs
             self._world.syncs.begin(self._process, self._member.member_id, usual_us, self._done)
         else:
