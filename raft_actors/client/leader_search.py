@@ -51,11 +51,13 @@ class LeaderSearch:
 
     @property
     def doubt_from_ms(self) -> int | None:
-        """From when the known leader is in doubt, unless it answers; None: its calls' timeouts decide."""
+        """From when the known leader is in doubt, unless it answers; None: its calls' timeouts decide.
+
+        This follows the median, because the late answers of an earlier pause dominate a mean and a deviation."""
         if not self._timeouts.election_ms:
             return None
         times = (
-            max(call.began_ms + self._timeouts.doubt_ms, call.late_from_ms)
+            call.began_ms + max(self._timeouts.doubt_ms, 2 * self._paces[call.member_id].median_ms(call.kind))
             for call in self._calls.values()
             if call.member_id == self._route.leader
             and call.kind not in (OperationKind.CONTACT, OperationKind.STALE, OperationKind.FLUSH)  # a flush is held
@@ -110,9 +112,9 @@ class LeaderSearch:
         ]
         if not self._timeouts.is_quick:
             members = [] if awaited else members[:1]
-        least_ms, self._hurried_ms = max(least_ms, self._timeouts.usual_ms), INT64_MAX
+        self._hurried_ms = INT64_MAX
         if self._timeouts.is_quick or self._timeouts.usual_ms:
-            backoff.grow(now_ms, least_ms)
+            backoff.grow(now_ms, max(least_ms, self._timeouts.usual_ms))
         if self._timeouts.election_ms:  # a crowd together still asks at most once in a millisecond
             pause_ms = max(self._timeouts.election_ms // ROUNDS_PER_ELECTION, (now_ms - self._began_ms) // AGE_SHARE)
             self._hurried_ms = now_ms + max(1, pause_ms, least_ms, self._spares.caller_count)

@@ -400,6 +400,15 @@ class TestShortElectionTimeout:
         rig.pass_time(1)
         assert rig.outcomes[number][1].server == 1
 
+    def test_a_late_answer_does_not_delay_the_next_doubt(self) -> None:
+        rig = answer_after(self.with_silent_leader(50), 2, 2, 2, 390)
+        rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"
+        number = rig.submit()
+        rig.pump()
+        rig.group.elect(1)
+        rig.pass_time(50)
+        assert rig.outcomes[number][1].server == 1
+
     def test_a_leader_that_is_only_slow_gets_no_further_call(self) -> None:
         rig = self.with_silent_leader(20)
         number = rig.submit()

@@ -120,7 +120,7 @@ class TestAnApplyCall:
         )
 
     def test_the_call_begins_with_version_epoch_and_first_index(self) -> None:
-        assert self.CALL.hex().startswith("03" + EPOCH.hex() + "0800000000000000" + "03000000" + "01000000")
+        assert self.CALL.hex().startswith("04" + EPOCH.hex() + "0800000000000000" + "03000000" + "01000000")
 
     def test_a_call_may_have_no_entries(self) -> None:
         probe = b"".join(application_messages.encode_apply(EPOCH, LogIndex(8), [], {}))
