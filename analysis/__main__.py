@@ -131,6 +131,7 @@ def summary_command(
         click.echo(f"The run has {wording.counted(len(loaded.faults), 'fault')}. --by fault shows the cost.")
     if output == "table" and table["p50_low_ms"].count():
         click.echo(wording.INTERVALS_NOTE)
+    table = wording.as_called(table) if output == "table" and not spans else table
     click.echo(_render_summary(output, headline, table, gaps, actors))
 
 
@@ -314,6 +315,7 @@ def compare_command(one: Path, other: Path, output: str, by: tuple[str, ...], sp
         _note_simulation(path, run)
         _warn_about(run, f"{path}: ")
     if output == "table":
+        table = table if spans else wording.as_called(table)
         click.echo(_text(table.drop(columns=["outage", "runs"]), "The two runs have no kind of operation in common."))
         for outage in table["outage"].dropna().unique():
             echo(f"Note that {outage}.")

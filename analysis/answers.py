@@ -28,6 +28,7 @@ from raft_actors.analysis.stats.parts import CAUSES, SLOW_MS, explain, has_parts
 from raft_actors.analysis.stats.replication import snapshots
 from raft_actors.analysis.stats.summary import summary
 from raft_actors.analysis.wording import (
+    CALLED,
     actor_name,
     counted,
     duration,
@@ -53,6 +54,7 @@ AT_ONCE_S: Final = 0.1
 STEPS_OF_WAITS: Final = ("enter", "claim", "await_room", "take", "commit")
 """The operations of which a caller may need several: for a lock, a barrier, a queue, a limiter or a transaction.
 A run of an earlier format has no spans for those."""
+SEVERAL_OUTAGES: Final = " One fault can cause several, because a process notices a lost leader only when it calls."
 OTHER_KIND: Final = {"Reads": "writes", "Writes": "reads"}
 HISTORY: Final = {
     Judgement.OK: "The history is linearizable: one order of the operations explains all results.",
@@ -194,7 +196,8 @@ def _outages(run: Run) -> Iterator[Finding]:
         if [each.begin for each in others_ms] == [longest["t_gap_start"]] and longest["gap_ms"] >= SLOW_MS:
             continue  # the sentence on the longest gap says the same, and is a warning too
         meanwhile = _meanwhile(subject, max(others_ms.values()), len(others_ms))
-        yield Finding("open", f"{subject} had {describe_outages(list(others_ms), run)}.{meanwhile}")
+        why = SEVERAL_OUTAGES if len(others_ms) > len(run.faults) > 0 else ""
+        yield Finding("open", f"{subject} had {describe_outages(list(others_ms), run)}.{meanwhile}{why}")
 
 
 def _who_waited(gap: Mapping[str, Any]) -> tuple[str, float]:
@@ -283,7 +286,7 @@ def _slowest_operation(run: Run) -> Iterator[tuple[float, str]]:
     if ops["latency_ms"].count():
         row = ops.iloc[ops["latency_ms"].argmax()]
         text = f"The slowest operation of {caller_name(run)} took {duration(row['latency_ms'])}"
-        text += f": {row['op']}, at {row['t_invoke'] / 1e9:,.1f} s."
+        text += f": {CALLED.get(row['op'], row['op'])}, at {row['t_invoke'] / 1e9:,.1f} s."
         if has_parts(run):
             text += f" The cause: {CAUSES[explain(run)['cause'][ops.index[int(ops['latency_ms'].argmax())]]]}."
         yield row["latency_ms"], text

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import pandas as pd
@@ -21,6 +21,13 @@ from raft_actors.errors import ConfigError, WrongArgumentType
 from raft_actors.recording.schema import FRAMES
 
 NANOSECONDS: Final = number("nanoseconds, finite and at least 0", lambda ns: 0 <= ns < math.inf)
+IDENTITIES: Final = {
+    "op_id": ["op_id"],
+    "span_id": ["span_id"],
+    "t_event": ["t_event", "member", "kind", "details"],
+    "t_sample": ["t_sample", "member"],
+}
+"""By a column that marks a frame: the columns in which no two rows of one run are equal."""
 
 
 def time_span(name: str, span: object, least_ns: int = 0) -> object:
@@ -83,11 +90,43 @@ def columns_of(frame: pd.DataFrame, by: str | Sequence[str], name: str) -> list[
 
 def reject_several_runs(*frames: pd.DataFrame) -> None:
     """Raises `ConfigError` if a frame mixes several runs, whose times cannot be compared."""
-    if any("run" in frame and frame["run"].nunique() > 1 for frame in frames):
+    if any(map(mixes_runs, frames)):
         raise ConfigError(
             "the frame has rows from several runs, whose timestamps cannot be compared: pass the rows of one run, "
-            "selected by the column `run`"
+            "selected by the column `run` of `analysis.concat`"
         )
+
+
+def require_named_runs(source: object, frame: pd.DataFrame, by: Sequence[str] = ()) -> None:
+    """For a function that keeps runs apart by the column `run`. Raises `ConfigError` if a group needs that column."""
+    if not isinstance(source, Run) and "run" not in frame and mixes_runs(frame, by):
+        raise ConfigError(
+            "the frame seems to have rows from several runs, or repeated rows: join runs with `analysis.concat`, or "
+            "name each row's run in a column `run`"
+        )
+
+
+def mixes_runs(frame: pd.DataFrame, by: Sequence[str] = ()) -> bool:
+    """Whether a group has rows of several runs. Without the column `run`, as after `pd.concat`, that shows in different
+    starts of the runs, or in a repeated row."""
+    marks = frame[list(by)].set_axis(range(len(by)), axis="columns").assign(group=0).reset_index(drop=True)
+
+    def varies(values: Any) -> bool:
+        return len(marks.assign(run=values).drop_duplicates()) > len(marks.drop_duplicates())
+
+    if "run" in frame:
+        return varies(frame["run"].array)
+    name = next((name for name in IDENTITIES if name in frame), None)
+    clock = next((name for name in ("t_invoke", "t_event", "t_sample") if name in frame), None)
+    if name is None or clock is None or "time" not in frame:
+        return False
+    starts_ns = frame["time"].astype("int64").to_numpy() - frame[clock].to_numpy("int64")
+    ids = frame.filter(IDENTITIES[name]).reset_index(drop=True)
+    # All simulations start at the same whole second, and an id begins with a random prefix. What follows it repeats in
+    # another run, but also in a process's second client. pandas keeps `attrs` only if all rows are of one seed.
+    if not (starts_ns % 10**9).any() and not frame.attrs and name.endswith("_id"):
+        ids[name] = ids[name].astype("string").str.replace(r"^[0-9a-f]{12}-", "", regex=True)
+    return varies(starts_ns) or bool(marks.join(ids).duplicated().any())
 
 
 def _description(source: object) -> str:

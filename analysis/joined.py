@@ -8,7 +8,7 @@ from typing import Any
 
 import pandas as pd
 
-from raft_actors.analysis.frames import join_frames
+from raft_actors.analysis.frames import join_frames, tags_of
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.parts import explain, has_parts
 from raft_actors.analysis.stats.summary import phases
@@ -21,7 +21,7 @@ def concat(runs: Mapping[Any, Run], frame: str = "ops", *, names: Sequence[str] 
 
     Times of different runs are unrelated: each run measures time from its own start. If any run was simulated, the
     column `simulated_seed` has each run's seed, and is null for a run on Ray. Operations and spans also get the columns
-    that only their whole run can give: `phase`, and the `cause` and the parts of `explain`.
+    that only their whole run can give: `phase`, the `cause` and the parts of `explain`, and an operation's `tags`.
 
     Example:
         ops = analysis.concat({(3, "lan"): one, (5, "lan"): other}, names=["members", "network"])
@@ -49,4 +49,6 @@ def concat(runs: Mapping[Any, Run], frame: str = "ops", *, names: Sequence[str] 
 
 def _derived_columns(run: Run, frame: str) -> pd.DataFrame:
     table = phases(replace(run, ops=getattr(run, frame))).to_frame()
+    if frame == "ops" and run.spans["tags"].notna().any() and not (tags := tags_of(run).convert_dtypes()).empty:
+        table["tags"] = pd.array(tags.to_json(orient="records", lines=True, double_precision=15).splitlines(), "string")
     return pd.concat([table, explain(run, frame)], axis="columns") if has_parts(run) else table

@@ -29,9 +29,26 @@ TIMES: Final = (
 )
 """Columns in ns since the run's start; a person reads them in seconds."""
 PHASE_NAMES: Final = {"wait_ms": "waiting", "run_ms": "running", "pickle_ms": "pickling", "commit_ms": "committing"}
+CALLED: Final = {
+    "enter": "acquire/wait (request)",
+    "standing": "acquire/wait (check)",
+    "withdraw": "acquire/wait (give up)",
+    "confirm": "barrier.wait (confirm)",
+    "wait_queue": "lock/barrier (read state)",
+    "grant_lease": "lease",
+    "end_lease": "release/end",
+    "enqueue": "queue.put",
+    "await_room": "queue.put (wait)",
+    "claimed": "queue.claim (read items)",
+    "queue": "queue.state",
+    "purge_queue": "queue.clear",
+    "forget": "delete (lock, queue ...)",
+}
+"""For each `op` that is named like no public method: the call that it is part of."""
 NAME_CHARACTERS: Final = 30
 SEEDS_NAMED_MAX: Final = 4
 KINDS_NAMED_MAX: Final = 3
+OTHER_PROGRAMS: Final = "other programs took over a third of the machine's CPU"
 INTERVALS_NOTE: Final = "In brackets: the 95 % confidence interval, where the data can bound the percentile."
 THESE_RUNS_NOTE: Final = (
     "The verdicts hold only for these two runs. Runs on Ray also differ by chance: to judge a change, join five runs "
@@ -149,10 +166,17 @@ def counted(count: int, what: str, plural: str = "") -> str:
     return f"{count:,} {what if count == 1 else plural or f'{what}s'}"
 
 
+def as_called(ops: pd.DataFrame) -> pd.DataFrame:
+    """Returns operations, or a table about them, with the names of `CALLED` in `op`. Spans have such names already."""
+    if "marked" in ops or "op" not in ops:
+        return ops
+    return ops.assign(op=ops["op"].map(lambda name: CALLED.get(name, name)))
+
+
 def kinds_of(ops: pd.DataFrame) -> str:
     """Says which operations a figure shows: "put operations", or "get and put operations". Of many kinds, it names
     the most frequent: "get, put and other operations"."""
-    kinds = [str(kind) for kind, count in ops["op"].value_counts().items() if count] if "op" in ops else []
+    kinds = [str(kind) for kind, count in as_called(ops)["op"].value_counts().items() if count] if "op" in ops else []
     kinds = sorted(kinds) if len(kinds) <= KINDS_NAMED_MAX else [*sorted(kinds[: KINDS_NAMED_MAX - 1]), "other"]
     what = "spans" if "marked" in ops else "operations"
     return f"{' and '.join(filter(None, [', '.join(kinds[:-1]), *kinds[-1:]]))} {what}".lstrip()

@@ -57,7 +57,7 @@ from raft_actors.analysis.stats.seeds import SEED
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
 from raft_actors.analysis.terminal import printable
-from raft_actors.analysis.wording import counted, duration, kinds_of, percent, simulated
+from raft_actors.analysis.wording import as_called, counted, duration, kinds_of, percent, simulated
 from raft_actors.common.checks import checked
 from raft_actors.recording.schema import SETUP_CLIENT
 
@@ -247,7 +247,7 @@ def plot_rate(run: Run, window: str = "1s", *, frame: str = "ops", ax: Axes | No
     """
     ops = timed_frame(run, frame)
     edges = edges_at_faults(run, window, gaps_of_run(run).outages, frame)
-    axes = axes_for(ax, run)
+    axes, ops = axes_for(ax, run), as_called(ops)
     # An answered operation is counted under its kind, and a failed one under its status.
     names = ops["op"].astype("string").where(is_answered(ops), ops["status"].astype("string").where(is_failure(ops)))
     rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(ops)
@@ -284,7 +284,7 @@ def plot_latency(run: Run, *, frame: str = "ops", ax: Axes | None = None) -> Axe
     Returns:
         The axes.
     """
-    rows = timed_frame(run, frame)
+    rows = as_called(timed_frame(run, frame))
     axes, ops = axes_for(ax, run), rows[["op", "status", "t_invoke", "latency_ms"]]
     ops = ops.assign(status=ops["status"].mask(is_answered(rows), "ok"))  # a rejection is drawn as any other answer
     ops = ops.dropna(subset="latency_ms")
@@ -519,6 +519,7 @@ def plot_tail(run: Run | pd.DataFrame, by: str | Sequence[str] = "op", *, ax: Ax
         The axes.
     """
     ops, by = grouped_ops(run, by, "status", "latency_ms")
+    ops = as_called(ops)
     axes = axes_for(ax, run) if isinstance(run, Run) else axes_for(ax, ops=ops)
     return _tail(axes, ops, by, _op_styles(ops) if by == ["op"] else {})
 

@@ -65,8 +65,10 @@ from raft_actors.analysis.stats.parts import (
 from raft_actors.analysis.stats.replication import elections, rpc_latency, snapshots
 from raft_actors.analysis.stats.summary import BOUNDS, QUANTILES, summary
 from raft_actors.analysis.wording import (
+    OTHER_PROGRAMS,
     THESE_RUNS_NOTE,
     actor_name,
+    as_called,
     counted,
     fault_name,
     main_phase,
@@ -82,6 +84,7 @@ SWEEP_INCHES: Final = 3.5
 TIMELINES_MAX: Final = 3
 """Maximum number of timelines of illegal keys."""
 OPERATIONS_NOTE: Final = (
+    "An operation is one request, so a wait for a lock has several; “Spans” has its whole time. "
     "failed_share: operations without an answer. rate: ok operations per second of active_s, the time in which such "
     "operations ran. Latencies are of ok operations. A quantile with too few samples is left out: p99 needs 100."
 )
@@ -104,13 +107,15 @@ COLLECTIONS_NOTE: Final = (
 PHASES_NOTE: Final = "during: in flight during a fault. after: invoked within 10 s of a fault's end. steady: the rest."
 FAULTS_NOTE: Final = (
     "gap: the longest time in which writes or reads waited and none was answered, while the fault was in force and "
-    "until the store had recovered. Faults that overlap show the same gap and election. "
+    "until the store had recovered. A waiter for a lock or an item sends no request, and may wait longer: see “Spans”. "
+    "Faults that overlap show the same gap and election. "
     "detect, elect, first_commit: from the fault until a member "
     "campaigned, until one led, and until it had answered a write. longest: the slowest operation meanwhile."
 )
 STALLS_NOTE: Final = (
     "Times in which a process had work due, and did not do it, or in which a disk took that long for one sync. A stall "
-    "without an explanation is a disturbance, most often by other programs on the machine."
+    "without an explanation is a disturbance, most often by other programs on the machine. "
+    f"machine: {OTHER_PROGRAMS}."
 )
 CHANGES_NOTE: Final = (
     "reason: what the former and the new leader have recorded. gap: as for faults, between the answers at "
@@ -286,12 +291,12 @@ def _store(run: Run, timeline: str) -> Iterator[str]:
     yield table("Faults, and what each cost", faults, FAULTS_NOTE)
     yield table("Stalls", stalls(run), STALLS_NOTE)
     yield table("Snapshots", snapshots(run), SNAPSHOTS_NOTE)
-    yield table(f"Operations of {caller_name(run)}", summary(program_ops(run)), OPERATIONS_NOTE)
+    yield table(f"Operations of {caller_name(run)}", as_called(summary(program_ops(run))), OPERATIONS_NOTE)
     setup_ops = run.ops[run.ops["client"] == SETUP_CLIENT]
     yield table("Operations that prepare the experiment or read the keys back", summary(setup_ops))
     due_ops = _from_invocation(run.ops[run.ops["t_intended"].notna()])
-    yield table("Operations with a due time, timed from their invocation instead", summary(due_ops))
-    yield table("Operations that load and save durable actors", summary(run.ops[of_actors]), OPERATIONS_NOTE)
+    yield table("Operations with a due time, timed from their invocation instead", as_called(summary(due_ops)))
+    yield table("Operations that load and save durable actors", as_called(summary(run.ops[of_actors])), OPERATIONS_NOTE)
     yield table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(faults) else ""
     if len(run.ops):
         yield picture("Latency by quantile", plot_percentiles(run).figure)
@@ -392,10 +397,10 @@ def write_comparison(one: Run, other: Run, path: str | Path) -> None:
     """
     one, other = with_cache(require_run(one)), with_cache(require_run(other))
     runs = {"one": one, "other": other}
-    differences = compare(one, other)
+    differences = as_called(compare(one, other))
     findings = list(_differences(differences))
     for name, run in runs.items():
-        if len(unmatched := run.ops[~run.ops["op"].isin(differences["op"])]):
+        if len(unmatched := as_called(run.ops).loc[lambda ops: ~ops["op"].isin(differences["op"])]):
             kinds, failed = ", ".join(unmatched["op"].unique()), percent(is_failure(unmatched).mean())
             findings.append(Finding("open", f"Not compared: only run {name} has {kinds}, of which {failed} failed."))
     if differences.empty:

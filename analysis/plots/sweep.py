@@ -21,7 +21,7 @@ from matplotlib.patches import Patch
 from matplotlib.patheffects import withStroke
 
 from raft_actors.analysis.arguments import frame_of
-from raft_actors.analysis.frames import key_columns
+from raft_actors.analysis.frames import attach_note, key_columns, note_of, tags_of
 from raft_actors.analysis.plots.figures import BAND, FAILURES, MARKERS, SERIES, axes_for, latency_axis
 from raft_actors.analysis.plots.text import literal
 from raft_actors.analysis.run import Run, cached
@@ -36,7 +36,7 @@ from raft_actors.analysis.stats.faults import (
     fault_sets,
 )
 from raft_actors.analysis.stats.seeds import SEED
-from raft_actors.analysis.stats.summary import QUANTILES, summary
+from raft_actors.analysis.stats.summary import QUANTILES, TAG_PREFIX, grouped_ops, summary
 from raft_actors.analysis.wording import bound_columns, counted, kinds_of, number, percent
 from raft_actors.common.checks import checked
 from raft_actors.errors import ConfigError
@@ -88,8 +88,8 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
     Args:
         run: A run, from `load_run`; or its `ops`, or those of several runs from `concat`.
         parameter: A numeric parameter in `summary(run, by="fault")`, such as "drop_request", "delay_ms_max" or
-            "step_rate"; or a numeric key of `concat`. By default the one that has the most different values within a
-            series, or else the first key with several values, or else the run's only parameter.
+            "step_rate"; or a numeric key of `concat`, or a numeric tag of the spans. By default the one that has the
+            most different values within a series, or else the first key with several values, or else the only one.
         ax: The axes to draw on; by default those of a new pyplot figure.
 
     Returns:
@@ -100,7 +100,9 @@ def plot_sweep(run: Run | pd.DataFrame, parameter: str | None = None, *, ax: Axe
             has several parameters and varies none, and no `parameter` is given.
     """
     runs = list(_summarised_runs(run))
-    parameter = _chosen_parameter(runs, parameter)
+    parameter, is_tag = _chosen_parameter(run, runs, parameter)
+    if is_tag:
+        runs, parameter = list(_summarised_runs(_with_tag_as_step(run, parameter))), STEP_PREFIX + parameter
     runs = _keyed_by(runs, parameter)
     swept = _swept_across(runs, parameter)
     by_label: defaultdict[str, list[pd.DataFrame]] = defaultdict(list)
@@ -164,14 +166,32 @@ def _summarised_runs(source: Run | pd.DataFrame) -> Iterator[_SummarisedRun]:
         yield _SummarisedRun(keys, attached_sets(rows, label), table, rows.filter(POOLED))
 
 
-def _chosen_parameter(runs: Sequence[_SummarisedRun], given: str | None) -> str:
+def _with_tag_as_step(source: Run | pd.DataFrame, tag: str) -> pd.DataFrame:
+    """Returns the rows as if each value of the tag had been marked as a step."""
+    ops, _ = grouped_ops(source, ["fault", TAG_PREFIX + tag])
+    note, values = note_of(ops), ops[TAG_PREFIX + tag]
+    steps = {f"step {tag}={value}": {STEP_PREFIX + tag: value} for value in values.dropna().unique().tolist()}
+    for sets in (note.setdefault("faults", {NO_FAULT: []}), *note.get("faults_by_run", {}).values()):
+        sets |= {f"{name} + {step}": [*sets[name], (step, steps[step])] for name in sets for step in steps}
+    ops = ops.assign(fault=ops["fault"].astype("string") + (f" + step {tag}=" + values.astype("string")).fillna(""))
+    attach_note(ops, note)
+    return ops
+
+
+def _chosen_parameter(
+    source: Run | pd.DataFrame, runs: Sequence[_SummarisedRun], given: str | None
+) -> tuple[str, bool]:
+    """Returns the parameter, and whether it is a tag."""
     keys = pd.DataFrame([each.keys for each in runs]).drop(columns=[SEED, "run"], errors="ignore")
     keys = keys.select_dtypes("number")
     of_faults = dict.fromkeys(name for each in runs for name in each.sets.parameters().select_dtypes("number"))
-    if not (choices := [*of_faults, *keys]):
+    choices, tags = [*of_faults, *keys], list[str]()
+    if not choices or given not in (None, *choices):
+        tags = list(tags_of(source).select_dtypes("number"))
+    if not (choices := choices + tags):
         raise ConfigError(
             "pass a run whose operations met a fault with a numeric parameter, such as `drop` or `delay`, or a step "
-            "that `mark_step` has given one"
+            "that `mark_step` has given one, or a span with a numeric tag"
         )
     varied = chain((_most_varied(each.sets) for each in runs), (name for name in keys if keys[name].nunique() > 1))
     only_choice = choices[0] if len(choices) == 1 else None
@@ -182,7 +202,7 @@ def _chosen_parameter(runs: Sequence[_SummarisedRun], given: str | None) -> str:
         )
     if parameter not in choices:
         raise ConfigError(f"pass one of this run's parameters as `parameter`: {choices}")
-    return str(parameter)
+    return str(parameter), parameter in tags
 
 
 def _keyed_by(runs: list[_SummarisedRun], parameter: str) -> list[_SummarisedRun]:

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import frame_of
+from raft_actors.analysis.arguments import frame_of, mixes_runs, require_named_runs
 from raft_actors.analysis.frames import selected
 from raft_actors.analysis.run import Run, with_cache
 from raft_actors.analysis.stats.confidence import (
@@ -32,7 +32,6 @@ from raft_actors.analysis.stats.confidence import (
     SECONDS_MIN,
     Estimate,
     GroupedLatencies,
-    normal,
     stable_order,
     student,
 )
@@ -155,7 +154,8 @@ def _compare_quantile(
     ratio = other_ms / one_ms
     down, up = _margins(one.estimates[share], other.estimates[share])
     low, high = ratio * math.exp(-down), ratio * math.exp(up)
-    change, widening = math.log(ratio), normal(errors) / normal(ERRORS)
+    freedom = min(one.block_count, other.block_count) - 1  # few blocks give heavy tails, most of all at a small level
+    change, widening = math.log(ratio), student(errors, freedom) / student(ERRORS, freedom)
     if min(one.run_count, other.run_count) < RUNS_MIN:
         widening *= math.sqrt(2)  # a slow spell may span a run's neighbouring blocks, so they count as half as many
     tolerance = _tolerance(share)
@@ -210,6 +210,7 @@ def _compare_failures(one: _Sample, other: _Sample, errors: float) -> str:
 def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float]) -> dict[tuple[Any, ...], _Sample]:
     """Returns the sample of each group, by its values of `by`."""
     ops, _ = grouped_ops(run, by, "status", "latency_ms", "t_invoke")
+    require_named_runs(run, ops, by)
     for name in by:
         if count := (ops[name].isna() & is_failure(ops)).sum():
             is_stored = name in frame_of(run, "ops")  # unlike a parameter of the faults
@@ -246,7 +247,7 @@ def _samples(run: Run | pd.DataFrame, by: list[str], quantiles: Sequence[float])
 def _outages(source: Run | pd.DataFrame) -> list[Outage]:
     """Operations show their outages only if they have the columns for that, and are those of a single run."""
     ops = source.ops if isinstance(source, Run) else source
-    if ops.empty or not {*OPS_COLUMNS} <= {*ops} or ("run" in ops and ops["run"].nunique() > 1):
+    if ops.empty or not {*OPS_COLUMNS} <= {*ops} or (ops is source and mixes_runs(ops)):
         return []
     gaps = gaps_of_run(source) if isinstance(source, Run) else Gaps(ops, WRITE_OPS, int(end_of(ops).max()), 0)
     return gaps.outages

@@ -258,10 +258,10 @@ def leader_gaps(
         events = ops.events if events is None else events
     clock_bound_ns = clock_bound_ns or clock_bound(ops, "ops")
     ops, events = frame_of(ops, "ops", *OPS_COLUMNS), frame_of(events, "events", "t_event", "member", "kind", "details")
-    reject_several_runs(ops, events)
     if run is not None and is_whole_run:
         gaps = gaps_of_run(run, frozenset(writes))
     else:
+        reject_several_runs(ops, events)
         gaps = Gaps(ops, writes, run_end(ops, events, t_end), clock_bound_ns)
     states = events[events["kind"] == "state"].sort_values("t_event", kind="stable")
     roles = events[events["kind"] == "role"].sort_values("t_event", kind="stable")

@@ -30,7 +30,7 @@ from raft_actors.analysis.stats.ranks import rank
 from raft_actors.analysis.stats.roles import leaderless_spans
 from raft_actors.analysis.stats.spans import SPAN_CAUSES, column_of, divide_spans
 from raft_actors.analysis.stats.summary import group_names, grouped_ops
-from raft_actors.analysis.wording import counted, duration
+from raft_actors.analysis.wording import as_called, counted, duration
 from raft_actors.common.checks import checked
 from raft_actors.errors import RunError, WrongArgumentType
 from raft_actors.recording.schema import DURABLE_KEYS, PARTS_SINCE_FORMAT, RUN_FORMAT, SETUP_CLIENT, STALL
@@ -404,7 +404,7 @@ def breakdown(run: Run | pd.DataFrame, by: str | Sequence[str]) -> pd.DataFrame:
         axis=1
     ).to_numpy()
     ops, parts = (each[is_shown].reset_index(drop=True) for each in (ops, parts))
-    groups = ops.groupby(by, dropna=False)
+    groups = as_called(ops).groupby(by, dropna=False)
     names, numbers = group_names(groups), groups.ngroup()
     latencies_ms, has_failed = parts["latency_ms"], is_failure(ops)
     is_baseline = _is_baseline(ops).groupby(numbers).all()
@@ -474,7 +474,7 @@ def slowest_operations(run: Run) -> pd.DataFrame:
     ops = measured_ops(run)
     slowest = ops.loc[ops["latency_ms"].dropna().nlargest(SLOWEST_COUNT).index]
     causes = parts.loc[slowest.index, "cause"]
-    shown = slowest.filter(["t_invoke", "client", "op", "key", "status", "latency_ms"])
+    shown = as_called(slowest).filter(["t_invoke", "client", "op", "key", "status", "latency_ms"])
     return shown.assign(cause=causes, why=causes.map(CAUSES))
 
 

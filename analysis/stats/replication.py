@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
-from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of
+from raft_actors.analysis.arguments import NANOSECONDS, clock_bound, columns_of, frame_of, require_named_runs
 from raft_actors.analysis.frame_builder import exportable
 from raft_actors.analysis.frames import detail, events_of, typed_table
 from raft_actors.analysis.run import Run
@@ -44,7 +44,8 @@ def elections(events: Run | pd.DataFrame, *, clock_bound_ns: int = 0) -> pd.Data
             NaN if it is less than twice this bound.
     """
     clock_bound_ns = clock_bound_ns or clock_bound(events, "events")
-    events = frame_of(events, "events", "t_event", "member", "kind", "details")
+    source, events = events, frame_of(events, "events", "t_event", "member", "kind", "details")
+    require_named_runs(source, events)
     roles = events[events["kind"] == "role"]
     roles = roles.assign(role=detail(roles, "role"), term=detail(roles, "term").astype("Int64"))
     roles = roles.sort_values("t_event", kind="stable", ignore_index=True)
@@ -80,7 +81,8 @@ def replication_lag(samples: Run | pd.DataFrame) -> pd.DataFrame:
     Args:
         samples: A run, or its `samples`.
     """
-    samples = frame_of(samples, "samples", "t_sample", "time", "member", "commit_index")
+    source, samples = samples, frame_of(samples, "samples", "t_sample", "time", "member", "commit_index")
+    require_named_runs(source, samples)
     run_column = _run_column(samples)
     with_index = samples[samples["commit_index"].notna()].sort_values(
         [*run_column, "t_sample", "member"], ignore_index=True

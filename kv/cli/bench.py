@@ -20,10 +20,12 @@ from click.core import ParameterSource
 
 from raft_actors import kv
 from raft_actors.analysis.stats.ranks import quantile
+from raft_actors.analysis.wording import OTHER_PROGRAMS, duration
 from raft_actors.common.checks import number
 from raft_actors.common.command_line import FOLDER, LocalPath, Seconds
 from raft_actors.config import MEMBERS_MAX, RaftConfig
 from raft_actors.errors import ConfigError, RunError
+from raft_actors.kv.cli.bench_cpu import watching_other_programs
 from raft_actors.kv.cli.bench_faults import KILLS_SNAPSHOT_LOG_BYTES, Chaos, Experiment, LeaderKills, Setup, Sweep
 from raft_actors.kv.cli.bench_load import (
     OUTSTANDING_MAX,
@@ -408,8 +410,11 @@ def _measure(
                     store.put_many(dict.fromkeys(keys, "x" * value_bytes))
                 else:
                     prepare_replay(store, calls, prefix)
-                for name, calls_made, limit in loads:
-                    rows += _rows(name, play(store, calls_made, limit, seconds))
+                with watching_other_programs(
+                    lambda ms: say(f"Warning: {OTHER_PROGRAMS} for {duration(ms)}."), owns_ray=False
+                ):
+                    for name, calls_made, limit in loads:
+                        rows += _rows(name, play(store, calls_made, limit, seconds))
             finally:
                 _delete_keys(common, store, prefix)
     finally:

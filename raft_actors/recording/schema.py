@@ -44,6 +44,8 @@ SKEW_CLOCK: Final = "skew_clock"
 """The kind of fault that changes a simulated clock."""
 STALL: Final = "stall"
 """The kind of the event at the end of a stall. Its details are the `process`, `ms` and `cpu_ms` (process.py)."""
+MACHINE: Final = "machine"
+"""The `process` of a stall that stands for a time in which other programs took the CPU."""
 DISK: Final = "disk"
 """The `process` of a stall in which a member's log waited for its disk."""
 STALL_MS_MIN: Final = 250

@@ -101,3 +101,11 @@ def test_tables_for_people_show_an_interval_beside_its_percentile() -> None:
     for text in (wording.table(found), table("", found)):
         assert (interval in text, "low_ms" in text, text.count("[")) == (True, False, 3)
     assert "95 % confidence interval" in table("", found)
+
+
+def test_a_table_of_many_rows_allows_for_the_heavy_tails_of_five_runs() -> None:
+    """A ratio of 1.3 is beyond a normal distribution's bound for 40 rows, but not beyond Student's for five runs."""
+    one, other = runs_of(*[1] * 20, seed=0), runs_of(0.9, 1, 1.1, 0.95, 1.05, seed=20)
+    other = other.assign(latency_ms=1.3 * other["latency_ms"])
+    assert analysis.compare(one, other, quantiles=[0.5])["verdict"].item() == "slower"
+    assert "slower" not in {*analysis.compare(one, other, quantiles=np.linspace(0.48, 0.52, 40).tolist())["verdict"]}

@@ -1,0 +1,109 @@
+"""The analysis gives a true answer or an error: for tags, for runs that pandas has joined, and in words."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pandas as pd
+import pytest
+from matplotlib.figure import Figure
+
+from raft_actors import ConfigError, analysis, simulate
+from raft_actors.analysis import wording
+from raft_actors.analysis.answers import was_anything_slow
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.parts import slowest_operations
+from raft_actors.recording.schema import MACHINE, STALL
+from tests.support.analysis.runs import legend_of
+
+pytestmark = pytest.mark.cpu_only
+
+
+def tagged_run(seed: int) -> Run:
+    with simulate(seed=seed) as sim:
+        store = sim.connect()
+        for number in range(12):
+            with store.span("job", size=number % 3, tenant="ab"[number % 2], rate=1), store.lock("l"):
+                store.put("k", number)
+            sim.sleep(0.1)
+    return sim.run
+
+
+@pytest.fixture(scope="module")
+def runs() -> dict[int, Run]:
+    return {seed: tagged_run(seed) for seed in (1, 2)}
+
+
+class TestTags:
+    def test_a_tag_groups_spans(self, runs: dict[int, Run]) -> None:
+        jobs = runs[1].spans.query("op == 'job'")
+        assert analysis.summary(jobs, "tenant")[["tenant", "count"]].to_numpy().tolist() == [["a", 6], ["b", 6]]
+        assert analysis.summary(jobs, "tag_rate")["count"].tolist() == [12]
+        assert analysis.compare(jobs, jobs, by="size", quantiles=[0.5])["size"].tolist() == [0, 1, 2]
+
+    def test_an_operation_has_the_tags_of_all_spans_around_it(self, runs: dict[int, Run]) -> None:
+        assert analysis.summary(runs[1], ["size", "op"]).query("op == 'enter'")["count"].tolist() == [4, 4, 4]
+        assert analysis.summary(analysis.concat(runs), "size")["count"].tolist() == [24, 24, 24]
+        assert len(analysis.plot_breakdown(runs[1], "tenant", ax=Figure().subplots()).get_yticks()) == 2
+
+    def test_a_tag_is_swept_like_a_step(self, runs: dict[int, Run]) -> None:
+        for source in (runs[1], runs[1].spans, analysis.concat(runs, "spans", names=["seed"])):
+            axes = analysis.plot_sweep(source, "size", ax=Figure().subplots())
+            assert list(axes.lines[0].get_xdata()) == [0, 1, 2]  # type: ignore[arg-type]
+
+    def test_a_tag_that_is_no_number_is_not_swept(self, runs: dict[int, Run]) -> None:
+        with pytest.raises(ConfigError, match=r"\['size', 'rate'\]"):
+            analysis.plot_sweep(runs[1].spans, "tenant")
+
+
+class TestJoinedRuns:
+    @pytest.mark.parametrize(
+        ("frame", "function"),
+        [
+            ("ops", analysis.summary),
+            ("spans", analysis.summary),
+            ("ops", analysis.rate),
+            ("ops", lambda ops: analysis.compare(ops, ops)),
+            ("events", analysis.elections),
+            ("samples", analysis.replication_lag),
+        ],
+    )
+    def test_runs_without_names_are_rejected(
+        self, runs: dict[int, Run], frame: str, function: Callable[..., Any]
+    ) -> None:
+        one, other = (getattr(run, frame) for run in runs.values())
+        on_ray = other.assign(time=other["time"] + pd.Timedelta(1234567))
+        for second in (other, one, on_ray):
+            with pytest.raises(ConfigError, match=r"analysis\.concat"):
+                function(pd.concat([one, second], ignore_index=True).sort_values("time"))
+
+    def test_both_pieces_of_advice_give_the_true_rate(self, runs: dict[int, Run]) -> None:
+        alone = analysis.summary(runs[1], "status")["rate"].item()
+        for joined in (analysis.concat(runs), pd.concat([run.ops.assign(run=seed) for seed, run in runs.items()])):
+            assert analysis.summary(joined, "status")["rate"].item() == pytest.approx(alone, rel=0.1)
+            assert analysis.rate(joined)["ok"].max() == pytest.approx(analysis.rate(runs[1])["ok"].max(), rel=0.4)
+
+    def test_groups_of_one_run_each_and_merged_frames_need_no_names(self, runs: dict[int, Run]) -> None:
+        joined = pd.concat([run.ops.assign(variant=seed) for seed, run in runs.items()])
+        assert analysis.summary(joined, "variant")["count"].tolist() == [36, 36]
+        merged = pd.merge_asof(runs[1].ops, runs[1].samples, on="time", left_by="leader", right_by="member")
+        assert analysis.summary(merged)["count"].sum() == 36
+
+
+def test_people_read_the_names_that_they_called(runs: dict[int, Run]) -> None:
+    called = {"put", wording.CALLED["enter"], wording.CALLED["end_lease"]}
+    assert {*legend_of(analysis.plot_tail(runs[1], ax=Figure().subplots()))} == called
+    assert {*slowest_operations(runs[1])["op"]} <= called
+    assert wording.as_called(runs[1].spans.assign(op="withdraw"))["op"].eq("withdraw").all()
+
+
+def test_a_step_in_which_other_programs_took_the_cpu_is_disturbed(runs: dict[int, Run]) -> None:
+    run = runs[1]
+    details = f'{{"process": "{MACHINE}", "ms": 500}}'
+    busy = run.events.tail(1).assign(t_event=10**9, member=pd.NA, kind=STALL, details=details)
+    run = replace(run, events=pd.concat([run.events, busy], ignore_index=True))
+    evidence = f"{wording.OTHER_PROGRAMS} for 500 ms at 0.5 s"
+    assert analysis.summary(run, "fault")[["warning", "evidence"]].to_numpy().tolist() == [["disturbed", evidence]]
+    assert any(evidence in finding.text for finding in was_anything_slow(run))
