@@ -12,6 +12,7 @@ from __future__ import annotations
 import ast
 import importlib
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 
@@ -33,11 +34,13 @@ def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Ca
         if alias.asname == alias.name
     }
 
+    module_of = cache(lambda name: __import__(modules[name], fromlist=(name,)))
+
     def find(name: str) -> object:
         if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if modules[name] == package:  # a subpackage
             return importlib.import_module(f"{package}.{name}")
-        return getattr(__import__(modules[name], fromlist=(name,)), name)  # far quicker than `import_module`
+        return getattr(module_of(name), name)
 
     return find, lambda: sorted(modules), sorted(modules)

@@ -190,7 +190,7 @@ _NIL: Final = b"\xc0"
 def pack(*fields: Field) -> bytes:
     """One row of at most ROW_FIELDS_MAX fields."""
     assert len(fields) <= ROW_FIELDS_MAX, f"a row of {len(fields)} fields: use pack_many"
-    return bytes(msgpack.packb(fields))
+    return bytes(msgpack.Packer().pack(fields))
 
 
 def unpack(row: bytes) -> list[Any]:
