@@ -226,11 +226,11 @@ def _skewed_clocks(run: Run) -> Iterator[str]:
     for node, rows in skews.groupby(skews["target"].astype(str), sort=False):
         rates, jump_s = detail(rows, "rate").astype(float), detail(rows, "jump_s").astype(float).sum()
         rate = max(rates, key=lambda each: abs(np.log(each)))
-        effects = [f"ran at {rate:g} times the true rate"] * (rate != 1) + [f"jumped by {jump_s:g} s"] * bool(jump_s)
+        effects = [f"ran at {rate:g} times the true rate"] * (rate != 1) + [f"jumped by {jump_s:.9g} s"] * bool(jump_s)
         if effects:
             yield (
                 f"the clock of {f'member {node}' if str(node).isdecimal() else f'client {node!r}'} "
-                f"{' and '.join(effects)} ({SKEW_CLOCK} at {rows['t_start'].min() / 1e9:,.2f} s), which may be the "
+                f"{' and '.join(effects)} (first skewed at {rows['t_start'].min() / 1e9:,.2f} s), which may be the "
                 "cause: lease reads and TTLs rely on clocks"
             )
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from typing import Any, Final, Protocol, TypeAlias
 
 Act: TypeAlias = Callable[..., object]
@@ -93,11 +93,11 @@ class EventTimeline:
             self.after(0, process, process.catch_up)
 
     def reschedule(self, act: Act, delay_us: Callable[..., int]) -> None:
-        """Gives each scheduled call of `act` a new time: `delay_us(its first argument)` from now."""
-        self._heap[:] = [
-            (self.now_us + delay_us(event[4][0]), *event[1:]) if event[3] == act else event for event in self._heap
-        ]
-        heapify(self._heap)
+        """Moves each scheduled call of `act` to `delay_us(its first argument)` from now. They keep their order."""
+        moved = sorted(event for event in self._heap if event[3] == act)
+        self._heap[:] = sorted(event for event in self._heap if event[3] != act)  # a sorted list is a heap
+        for _, _, process, _, arguments in moved:
+            self.after(delay_us(arguments[0]), process, act, *arguments)
 
 
 class MemberClock:

@@ -16,6 +16,7 @@ from raft_actors import ConfigError, FaultFailed, UnsupportedEnvironment, analys
 from raft_actors.analysis.stats.disturbances import disturbances, stalls
 from raft_actors.faults.control import Faults
 from raft_actors.simulation.simulation import Simulation
+from raft_actors.simulation.timeline import EventTimeline, MemberClock
 
 
 def rate_of(sim: Simulation[Any], member: Any = 0, over_s: float = 0.5) -> float:
@@ -89,6 +90,15 @@ class TestWhatAClockDecides:
             assert sim.gather(task) == [pytest.approx((8, 8), abs=0.01)]
             assert sim.now_s - began_s == pytest.approx(1.5, abs=0.01)
 
+    def test_the_timers_that_a_jump_passes_ring_in_their_order(self) -> None:
+        timeline = EventTimeline()
+        clock, rung = MemberClock(timeline), list[int]()
+        for at_s in 3, 1, 2:
+            clock.at(at_s * 10**12, None, rung.append, at_s)
+        clock.skew(1, 5)
+        timeline.play_until(0)
+        assert rung == [1, 2, 3]
+
     def test_the_timers_of_a_nearly_stopped_clock_recover_when_the_skew_ends(self) -> None:
         with simulate() as sim:
             for member in range(3):
@@ -138,6 +148,13 @@ class TestWhenASkewEnds:
             assert sim._world.members[0].peer is not None
             assert rate_of(sim) == 0.9
             assert sim.faults.faults()[0]["t_end"] is None
+
+    def test_it_ends_with_the_machine_that_it_hit(self) -> None:
+        with simulate() as sim:
+            sim.faults.skew_clock(1, 0.9)
+            sim.membership.replace(1)
+            assert rate_of(sim, 1) == 1
+            assert sim.faults.faults()[0]["t_end"] is not None
 
     def test_a_played_skew_returns_after_a_newer_one_without_jumping_again(self) -> None:
         with simulate() as sim:
