@@ -40,8 +40,8 @@ SPEED_TARGETS: Final = {KILLS: (15, 30), SWEEP: (7, 15)}
 """How many times as fast as Ray the simulation must be, and should be."""
 ENDS: Final = {"results_s": "the table and the verdict", "took_s": "the HTML report"}
 AGREEMENT_TARGETS: Final = (0.15, 0.05)
-NOT_FITTED: Final = ("restart_ms", "dead_call_ms")
-"""The fields of `Durations` that a run without faults does not show."""
+NOT_FITTED: Final = ("restart_ms", "dead_call_ms", "link_mb_per_s", "disk_mb_per_s", "snapshot_mb_per_s")
+"""The fields of `Durations` that the median of small writes without faults does not show."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
