@@ -24,7 +24,7 @@ import time
 import traceback
 import weakref
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, compress, pairwise
 from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
@@ -181,25 +181,50 @@ def may_suspend(function: Any) -> bool:
     return _yields(function) or not _AWAIT_YIELDS
 
 
-def variables_by_attribute(init: Any, parameters: list[str]) -> dict[str, set[str]]:
-    """Returns the variables that each `self.name = ...` reads. Returns {} if any argument could reach any attribute:
-    `init` does something else with `self`, assigns an attribute twice, or assigns a parameter. A `super().__init__()`
-    before any parameter is read does not count, because it gets no argument."""
-    found: dict[str, set[str]] = {}
-    reads: list[tuple[str, int]] = []
+def variables_by_attribute(init: Any, hidden: Container[str] = ()) -> dict[str, set[str]]:
+    """Returns the variables that each `self.name = ...` in `init` reads, also through other attributes. Under "" are
+    those that may reach any attribute: other statements read them, or a helper that gets `self` could, unless they are
+    only in `hidden` attributes."""
+    self_name = init.__code__.co_varnames[0]
+    found: dict[str, set[str]] = {"": set()}
+    reads: list[tuple[str, int]] = []  # each with its line
+    unclaimed: list[tuple[str, int]] = []
     for each, following in pairwise(dis.get_instructions(init)):
         line = each.line_number or 0
-        if (each.opname, following.opname) == ("LOAD_SUPER_ATTR", "CALL") and not dict(reads).keys() & parameters[1:]:
-            reads.pop()
-        elif each.opname == "STORE_ATTR" and each.argval not in found and reads and reads[-1][0] == parameters[0]:
-            reads.pop()
-            found[each.argval] = {name for name, read_at in reads if read_at >= line}
-        elif "FAST" in each.opname or "DEREF" in each.opname:
-            names = each.argval if type(each.argval) is tuple else [each.argval]
-            if "STORE" in each.opname and names[0] in parameters:
-                return {}
-            reads += [(name, line) for name in names]
-    return {} if parameters[0] in dict(reads) else found
+        if "FAST" not in each.opname and "DEREF" not in each.opname:
+            continue
+        names = list(each.argval) if type(each.argval) is tuple else [each.argval]
+        attribute = following.argval if names[-1] == self_name and "_ATTR" in following.opname else None
+        is_assignment = attribute and following.opname == "STORE_ATTR"
+        if is_assignment or (attribute in found and following.opname == "LOAD_ATTR"):
+            names[-1:] = () if is_assignment else found[attribute]
+        elif self_name in names:
+            found[""].update(*(variables for name, variables in found.items() if name not in hidden))
+        reads += (new := [(name, line) for name in names])
+        unclaimed += new
+        statement = {name for name, read_at in reads if read_at >= line}
+        if "STORE" in each.opname:  # a variable can pass its value on
+            found[""] |= statement
+        if is_assignment:
+            found.setdefault(attribute, set()).update(statement)
+            unclaimed = [read for read in unclaimed if read[1] < line]
+    found[""].update(dict(unclaimed))
+    if self_name in dict(reads) or uses_name(init, "locals"):  # as a helper may, which inspects its caller's frame
+        found[""].update(set(init.__code__.co_varnames) - dict(reads).keys())
+    return found
+
+
+def attributes_of_init(cls: type) -> set[str]:
+    """Returns the attributes that the class's `__init__` assigns, also in base classes and in methods that it calls."""
+    called, found = ["__init__"], set()
+    for name in called:  # the list grows
+        functions = [inspect.unwrap(vars(base)[name]) for base in cls.__mro__ if name in vars(base)]
+        for each in chain.from_iterable(map(dis.get_instructions, filter(inspect.isfunction, functions))):
+            if each.opname == "STORE_ATTR":
+                found.add(each.argval)
+            elif each.opname == "LOAD_ATTR" and (each.arg or 0) & 1 and each.argval not in called:  # 1: for a call
+                called.append(each.argval)
+    return found
 
 
 def uses_name(function: Any, name: str) -> bool:

@@ -137,8 +137,9 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     - A slice is a plain list, and so is the result of `+` and `*`. In a call's result or arguments, a `kv.List` arrives
       as a plain list. `plain += history` makes a new list too; `plain.extend(history)` changes the old one.
     - Each item is pickled alone, so a part that two items share is two objects after a restart. The actor logs a
-      warning. A shared object is still one object after a restart if it is a whole item or a table's whole entry, or if
-      another attribute holds it. Every call then pays for the items that hold the object.
+      warning, and a call that changes the part raises `TypeMismatch`. A shared object is still one object after a
+      restart, and may change, if it is a whole item or a table's whole entry, or if another attribute holds it. Every
+      call then pays for the items that hold the object.
 
     Example:
         @kv.durable

@@ -55,7 +55,7 @@ from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.changes.attributes import saved_attributes
-from raft_actors.kv.durable_actors.state.changes.class_attributes import ClassContainers
+from raft_actors.kv.durable_actors.state.changes.class_attributes import ClassContainers, containers_of_entities
 from raft_actors.kv.durable_actors.state.changes.tracker import ChangeTracker
 from raft_actors.kv.durable_actors.state.objects import discarding, resources
 from raft_actors.kv.durable_actors.state.objects.kinds import TypeKind, kind_of
@@ -152,7 +152,7 @@ class LiveObject:
         self._settings = settings
         self._deferred_changes: Changes = {}
         """Changes that the start could not write into a full store (see `open`). They join the next real change."""
-        self._class_containers = ClassContainers(object, (), is_entity=False)
+        self._class_containers = ClassContainers(object, ())
         """Notices if a method changes a container of the class. Watches nothing until `open`, because a start may."""
 
         # The authors of whatever the next dirty check finds (`_authors`).
@@ -198,9 +198,8 @@ class LiveObject:
         self._tracker = tracker
         self.committer = committer
         self._deferred_changes = deferred
-        self._class_containers = ClassContainers(
-            type(self.actor), self._settings.transient, is_entity=self.has_neighbours
-        )
+        watch = containers_of_entities if self.has_neighbours else ClassContainers
+        self._class_containers = watch(type(self.actor), self._settings.transient)
         self.unsent = StateCheckpoint()
         self._author = None
         self.constructor.close()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.large_calls import HASH_BYTES, PAGE_CALLS, hash_of, hashes_in
@@ -34,14 +35,8 @@ class OnceHashes:
         self.apply({path: page for path, page in stored.items() if path.startswith(ONCE_HASHES)}, open_s=0)
 
     def __contains__(self, call_id: str) -> bool:
-        """Also drops the oldest page if it has expired. Each id is looked up before it is added, so that keeps up."""
         if not self._pages:
             return False
-        path, (page, closed_s) = next(iter(self._pages.items()))
-        if time.monotonic() > closed_s + ONCE_TTL_S:
-            del self._pages[path]
-            for old in hashes_in(page):
-                del self._buckets[_bucket_of(old)][:HASH_BYTES]
         call_hash = hash_of(call_id)
         return call_hash in self._buckets.get(_bucket_of(call_hash), b"")
 
@@ -55,6 +50,7 @@ class OnceHashes:
 
     def apply(self, pages: Mapping[str, bytes], open_s: float = OPEN_S) -> None:
         """Call this when the result of `prepare` is committed."""
+        self._drop_expired(pages_max=len(pages) + 1)  # outpaces the new pages, and never stalls a commit
         for path, page in pages.items():
             if type(page) is not bytes or len(page) % HASH_BYTES:
                 raise damaged("records")
@@ -63,6 +59,13 @@ class OnceHashes:
             self._newest = path
             for call_hash in hashes_in(page[len(known) :]):
                 self._buckets[_bucket_of(call_hash)] += call_hash
+
+    def _drop_expired(self, pages_max: int) -> None:
+        for path, (page, closed_s) in list(islice(self._pages.items(), pages_max)):
+            if time.monotonic() > closed_s + ONCE_TTL_S:
+                del self._pages[path]
+                for old in hashes_in(page):
+                    del self._buckets[_bucket_of(old)][:HASH_BYTES]
 
 
 def _bucket_of(call_hash: bytes) -> int:

@@ -55,7 +55,6 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import ENTITIES, random_name
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
-from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.store import DEFAULT_TIMEOUT_S, EncodedCommit, time_of_day_ms, timeout_of
 from raft_actors.kv.errors import InvalidArgument
 
@@ -95,8 +94,8 @@ class CollectionRoute(ABC):
         self.name: Final = name
         self.plan_key: Final = PLANS + name
         self.store_name = store_name
-        self.settings: Final[dict[int, DurableSettings]] = {}
-        """By version: those of the classes that this process has passed to `kv.entities`, for `to_frame`."""
+        self.classes: Final[dict[str | int | None, type]] = {}
+        """For `to_frame`: the classes that this process has deployed, by deployment, or only passed, by version."""
         self._plan: CollectionPlan | None = None
         self._last_read_s = -math.inf
         """When the last read of the plan began, whether or not it succeeded."""

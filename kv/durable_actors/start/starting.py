@@ -191,16 +191,18 @@ class ObjectBuilder:
         old_threads = set(threading.enumerate())
 
         with self._groups.replacing(), live.scheduler.hold(), _blaming_the_class():  # step 1
+            is_named_after_class = self._settings.key is None and not self._process.has_own_process
+            if is_first_build and is_named_after_class and live.current.key == self._class_name:
+                made = self._construction
+                self._arguments = InitArguments(made.init, (made.args, made.kwargs))
             await self._construct(live)
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in old_threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created  # describes the attributes as `__init__` has left them
-        has_default_key = self._settings.key is None and live.current.key == self._class_name
-        if is_first_build and has_default_key and not self._process.has_own_process:
-            made = self._construction
-            unsaved = [value for name, value in attributes_of(live.actor).items() if name in self._settings.transient]
-            self._arguments = InitArguments(made.init, (made.args, made.kwargs), created, unsaved)
+        if is_first_build and self._arguments is not None:
+            unsaved = {name: v for name, v in attributes_of(live.actor).items() if name in self._settings.transient}
+            self._arguments.trace(created, unsaved)
         sent_by_init = tuple(live.unsent.outgoing)  # the writes of `kv.send` and `kv.enqueue`
 
         with live.scheduler.hold():  # steps 2 to 4
@@ -435,7 +437,7 @@ class ObjectBuilder:
         which a later start notices that its own `__init__` sets other values."""
         initial = created.initial(old, self._settings)
         if self._arguments is not None:
-            kept = {} if has_to_migrate(old, self._settings) else old.arguments
+            kept = {} if has_to_migrate(old, self._settings) else {k: v for k, v in old.arguments.items() if v}
             old = replace(old, arguments=self._arguments.fingerprints | kept)
         number = BUNDLED_FORMAT if old.is_bundled else FORMAT
         return replace(old, class_name=self._class_name, version=self._settings.version, initial=initial, format=number)

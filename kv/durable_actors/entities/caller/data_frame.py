@@ -22,6 +22,7 @@ from raft_actors.cluster.caller.progress import printed_progress
 from raft_actors.common.failures import describe
 from raft_actors.errors import NotFound, RaftActorsError
 from raft_actors.kv import MISSING, Client, register_types
+from raft_actors.kv.durable_actors import cpython
 from raft_actors.kv.durable_actors.admin.inspection import load_attributes, plain_attributes, read_state
 from raft_actors.kv.durable_actors.collection_keys import PLANS, CollectionPlan, state_prefix
 from raft_actors.kv.durable_actors.commit.bundles import open_bundles
@@ -37,6 +38,7 @@ from raft_actors.kv.durable_actors.start.versions import migrated
 from raft_actors.kv.durable_actors.state.changes.chunks import sizes_by_path
 from raft_actors.kv.durable_actors.store import decode_listed, read_at_one_moment, read_ranges
 from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.wrapping.wrappers import SETTINGS
 from raft_actors.kv.errors import HistoryGone, ValueUnreadable
 from raft_actors.kv.types import Encoded, Versioned
 
@@ -83,7 +85,11 @@ def read_frame(
 ) -> pd.DataFrame:
     """Does what `Entities.to_frame` describes."""
     store, name = route.store, route.name
-    deployed = _deployed_version(store, name) if migrate and attributes else 0
+    deployed, deployment = _deployed(store, name) if migrate and attributes else (0, None)
+    cls = route.classes.get(deployment) or route.classes.get(deployed)
+    settings: DurableSettings | None = getattr(cls, SETTINGS, None)
+    created = cpython.attributes_of_init(cls) - settings.transient if cls and settings else set()
+    lacking: dict[str, str] = {}  # by attribute: a row of earlier code that has never had it
     versions: set[int] = set()  # those of the rows' values
     prefix = state_prefix(name)
     phase = f"reading the entities {name!r}"
@@ -97,11 +103,15 @@ def read_frame(
             try:
                 state = read()
                 if state.manifest.version < deployed:
-                    values = _migrated_values(store, key, state, route.settings.get(deployed), attributes, allow_pickle)
+                    values = _migrated_values(store, key, state, settings, attributes, allow_pickle)
                 else:
                     values = plain_attributes(
                         store, state.manifest, state.stored, allow_pickle=allow_pickle, names=attributes
                     )
+                if deployment and state.manifest.deployment == deployment:
+                    created.update(state.manifest.initial)
+                elif deployment:
+                    lacking |= dict.fromkeys(set(attributes) - values.keys() - state.manifest.initial.keys(), key)
                 versions.add(max(deployed, state.manifest.version))
                 rows[entity_id] = [*map(values.get, attributes), *_added_values(state)]
                 saved_names.update(values)
@@ -114,7 +124,13 @@ def read_frame(
                 damaged[entity_id] = describe(failure)
     if migrate and attributes and len(versions) > 1:
         raise MigrationFailed(
-            f"{name!r} has rows of the versions {sorted(versions)}, and the highest is not deployed: {_READ_RAW}"
+            f"{name!r} has rows of the versions {sorted(versions)}, and the highest was not deployed when the read "
+            f"began: read again after its deployment, or {_READ_RAW}"
+        )
+    if unknown := min(created & lacking.keys(), default=None):
+        raise MigrationFailed(
+            f"{lacking[unknown]!r} has not saved {unknown}, whose value only the deployed __init__ knows: call each "
+            f"entity once, or set {unknown} in a migrate= function, or {_READ_RAW}"
         )
     if damaged:
         first_id = min(damaged)
@@ -140,11 +156,13 @@ def _warn_of_unsaved(attributes: list[str], name: str, example_key: str) -> None
         )
 
 
-def _deployed_version(store: Client, name: str) -> int:
+def _deployed(store: Client, name: str) -> tuple[int, str | None]:
+    """Returns the deployed class's version, and the name of its deployment."""
     try:
-        return CollectionPlan.decode(store.get(PLANS + name, None)).version
+        plan = CollectionPlan.decode(store.get(PLANS + name, None))
     except ValueUnreadable:  # entities that were copied into a store have no plan there
-        return 0
+        return 0, None
+    return plan.version, plan.deployment
 
 
 def _migrated_values(

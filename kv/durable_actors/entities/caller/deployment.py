@@ -131,7 +131,7 @@ def entities(
         spec = HostSpec(durable_class, options, start_timeout_s)
         # The store's client rejects blocking calls on an event loop, so there `blocking` uses another thread.
         blocking(lambda: _deploy(route_to(settings.store, name), plan, spec, replaces=replace))
-    route_to(settings.store, name).settings[settings.version] = settings
+    route_to(settings.store, name).classes[settings.version] = durable_class
     collection = Entities(settings.store, name)
     if not settings.allow_pickle:
         collection._forbid_pickles()
@@ -187,6 +187,7 @@ def _deploy(route: CollectionRoute, plan: CollectionPlan, spec: HostSpec, *, rep
         check()
         if route.deploy(plan, spec, old, key_version, until_s, check):
             _KNOWN_DEPLOYMENTS.setdefault(spec.cls, {})[route.name] = plan.deployment
+            route.classes[plan.deployment] = spec.cls
             return
         old, key_version = route.read_plan()
 

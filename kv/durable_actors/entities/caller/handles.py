@@ -318,7 +318,8 @@ class Entities(CollectionHandle):
                 default, a call that takes over 3 s prints such lines to stderr.
 
         Raises:
-            DurableActorError: A row cannot be migrated, or its migration resets one of the `attributes`.
+            DurableActorError: A row cannot be migrated. Or one of its `attributes` would get its value from the
+                deployed `__init__`, because the attribute is new, or the migration resets it.
             ImportError: pandas is not installed.
             InvalidArgument: A name is no str.
         """

@@ -9,48 +9,76 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Collection
-from typing import Any, Final
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.objects.parts import reachable
 from raft_actors.kv.durable_actors.store import attributes_of
 from raft_actors.kv.errors import TypeMismatch
 
-ITEMS_MAX: Final = 1000
-"""A larger container is compared only by its length, because every call pays for the comparison."""
-NESTED_MAX: Final = 100
-"""No more nested containers than this are watched. An entity also copies no container with more items."""
+ITEMS_MAX: Final = 100_000
+"""Bounds the items that a call compares, over all containers. Of those that do not fit, it compares the lengths."""
+CONTAINER_ITEMS: Final = 100
+"""Looking at one container takes about as long as comparing this many items."""
 _CONTAINERS: Final = (list, dict, set, deque, bytearray)
-_CHANGED: Final = (
-    "%s has changed, but belongs to the class and is not saved: create it in __init__, or list it in transient= if it "
-    "is a cache"
+_ADVICE: Final = "create it in __init__, or list it in transient= if it is a cache or a constant"
+_CHANGED: Final = f"%s has changed, but belongs to the class and is not saved: {_ADVICE}"
+_LARGE: Final = (
+    f"%s is large, and belongs to the class, which is not saved. Every call searches up to {ITEMS_MAX:,} items of the "
+    f"class for a change, and can miss one in the rest: {_ADVICE}"
 )
 
 
-class ClassContainers:
-    """The containers in a class's attributes, each with its attribute's name and its items before the running step."""
+class _Watched(NamedTuple):
+    name: str
+    container: Any
+    copy: Any
+    fits: bool
 
-    def __init__(self, cls: type, transient: Collection[str], *, is_entity: bool) -> None:
+    def has_changed(self) -> bool:
+        try:
+            return self.copy.__eq__(self.container) is not True if self.fits else len(self.copy) != len(self.container)
+        except Exception:  # only an item that was replaced is compared, and an array raises then
+            return True
+
+
+class ClassContainers:
+    """The containers in a class's attributes, at any depth, with their items before the running step."""
+
+    def __init__(self, cls: type, transient: Collection[str], *, is_entity: bool = False) -> None:
         """`is_entity`: other entities share the class, and may have made a change, which therefore only warns."""
         self._is_entity = is_entity
         self._is_in_step = False
         self._has_own_change = False
+        self._ignored: dict[int, Any] = {}
+        """By id: the containers that an attribute holds too, and those of which entities have warned."""
         names = [name for name in dir(cls) if not name.startswith("__") and name not in transient]
         members = [(f"{cls.__name__}.{name}", inspect.getattr_static(cls, name, None)) for name in names]
-        found = [(name, member) for name, member in members if isinstance(member, _CONTAINERS)]
+        self._members = [(name, member) for name, member in members if isinstance(member, _CONTAINERS)]
+        self._watch()
+
+    def _watch(self) -> None:
+        found = sorted(self._members, key=lambda member: len(member[1]))
+        watched: dict[int, _Watched] = {}
+        items_left = ITEMS_MAX
         for name, container in found:  # the list grows
-            if len(container) <= NESTED_MAX - len(found):
-                items = container.values() if isinstance(container, dict) else container
-                found += [(name, item) for item in items if isinstance(item, _CONTAINERS)]
-        self._watched = {id(container): (name, container, self._copy(container)) for name, container in found}
+            if id(container) in watched or id(container) in self._ignored:
+                continue
+            copy = next(base for base in _CONTAINERS if isinstance(container, base))(container)
+            if fits := len(copy) <= items_left:
+                items_left -= len(copy)
+                for item in copy.values() if isinstance(copy, dict) else copy:
+                    if isinstance(item, _CONTAINERS) and items_left >= CONTAINER_ITEMS:
+                        items_left -= CONTAINER_ITEMS
+                        found.append((name, item))
+            watched[id(container)] = _Watched(name, container, copy, fits)
+            if not fits or items_left < ITEMS_MAX // 2:
+                warn_once(_LARGE, name)
+        self._watched = list(watched.values())
 
-    def _copy(self, container: Any) -> Any:
-        if self._is_entity and len(container) > NESTED_MAX:  # only its length is needed
-            return range(len(container))
-        return next(base for base in _CONTAINERS if isinstance(container, base))(container)
-
-    def changed(self) -> list[tuple[str, Any, Any]]:
-        return [watched for watched in self._watched.values() if not _has_items(*watched[1:])]
+    def changed(self) -> list[_Watched]:
+        return [watched for watched in self._watched if watched.has_changed()]
 
     def begin_step(self) -> None:
         if not (self._is_in_step or self._has_own_change or self._is_entity):
@@ -69,34 +97,35 @@ class ClassContainers:
             self._has_own_change = True
 
     def _accept(self) -> None:
-        for name, container, _ in self.changed():
+        for name, container, *_ in (changed := self.changed()):
             warn_once(_CHANGED, name)
-            self._watched[id(container)] = name, container, self._copy(container)
+            if self._is_entity:
+                self._ignored[id(container)] = container
+        if changed:
+            self._watch()
 
     def check(self, actor: object) -> None:
         """Raises `TypeMismatch`. A container that an attribute holds too is saved with that one, or is transient."""
         if self._is_in_step:
             self.blame()
         if self._has_own_change:
-            for name, container, _ in self.changed():
+            for name, container, *_ in self.changed():
                 if not any(part is container for part in reachable(attributes_of(actor).values(), actor)):
                     raise TypeMismatch(_CHANGED % name)
-                del self._watched[id(container)]
+                self._ignored[id(container)] = container
             self._has_own_change = False
+            self._watch()
         elif self._is_entity:
             self._accept()
 
     def undo(self) -> None:
         """Puts the earlier items back, because a repeat of the rejected call must not find its change."""
-        for _, container, copy in self.changed() if self._has_own_change else ():
+        for _, container, copy, _ in self.changed() if self._has_own_change else ():
             container.clear()
             (container.update if isinstance(container, dict | set) else container.extend)(copy)
 
 
-def _has_items(container: Any, copy: Any) -> bool:
-    if len(container) != len(copy):
-        return False
-    try:
-        return type(copy) is range or len(copy) > ITEMS_MAX or copy.__eq__(container) is True
-    except Exception:  # only an item that was replaced is compared, and an array raises then
-        return False
+@lru_cache(100)
+def containers_of_entities(cls: type, transient: frozenset[str]) -> ClassContainers:
+    """The entities of a class share one copy of its containers."""
+    return ClassContainers(cls, transient, is_entity=True)

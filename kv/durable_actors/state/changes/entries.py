@@ -47,11 +47,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.process.advice import warn_once
 from raft_actors.kv.durable_actors.state.changes.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.changes.items import ListItems, ReferenceCounts
+from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_fingerprint
+from raft_actors.kv.durable_actors.state.changes.items import ListItems, Pin, ReferenceCounts
 from raft_actors.kv.durable_actors.state.changes.outside_holders import has_outside_holder
 from raft_actors.kv.durable_actors.state.changes.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.changes.pieces import Pieces, same_bytes, size_of
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, cached_names, kind_of
 from raft_actors.kv.durable_actors.state.objects.load_hooks import is_built_by_user
 from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
@@ -96,10 +97,14 @@ class Mark(NamedTuple):
 
     name: str
     rank: int
-    part: Any = None
+    pin: Pin | None = None
     """None until the entry is unpickled."""
     digest: int = 0
     """The hash of the part's pickle."""
+
+    @property
+    def part(self) -> Any:
+        return self.pin and self.pin.part
 
 
 @dataclass(slots=True)
@@ -316,13 +321,11 @@ class TrackedTable:
         # other items. So compare those other items.
         self._uses.touched |= dict.fromkeys(self._items.sharers(self._uses.removed) - self._uses.removed)
         keys = self._compared_keys()
-        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef`. A call
-        # may have read the whole list, so these filters run without a loop in Python.
+        # The quick check is only for items that are saved already, were not removed, and hold no `ObjectRef` or mark.
+        # A call may have read the whole list, so these filters run without a loop in Python.
         eligible: Iterable[Any] = filter(self._saved.__contains__, keys)
-        if self._uses.removed:
-            eligible = filterfalse(self._uses.removed.__contains__, eligible)
-        if self._references:
-            eligible = filterfalse(self._references.__contains__, eligible)
+        for excluded in filter(None, (self._uses.removed, self._references, self.marks)):
+            eligible = filterfalse(excluded.__contains__, eligible)
         unchanged = self._items.unchanged(self.table._entries, eligible, self._saved)
 
         self._items_to_compare = dict.fromkeys(filterfalse(unchanged.__contains__, keys))
@@ -533,21 +536,26 @@ def _read(entries: dict[Any, _SavedEntry], codec: StateCodec, owner: weakref.ref
 
 
 def digest_of(part: object, codec: StateCodec) -> int:
-    """Returns 0 for a part with an `ObjectRef`, whose pickle changes by itself, and for one that has no pickle."""
+    """Returns 0 for a part with an `ObjectRef`, whose pickle changes by itself, and for one that has no pickle. The
+    first read of a `cached_property` leaves the result as it is."""
     met_before = len(codec.references.met)
     try:
-        pieces = codec.dump([part]).pickles[0]
+        dump = codec.dump([part])
     except Unsaveable:
         return 0
-    return hash(tuple(pieces)) if len(codec.references.met) == met_before else 0
+    if any(map(cached_names, dump.classes)):
+        return hash(deep_fingerprint(part))
+    return hash(tuple(dump.pickles[0])) if len(codec.references.met) == met_before else 0
+
+
+def new_mark(name: str, rank: int, part: object, codec: StateCodec) -> Mark:
+    return Mark(name, rank, Pin.of(part), digest_of(part, codec))
 
 
 def _with_parts(marks: list[Mark], value: object, codec: StateCodec) -> list[Mark]:
     """Completes the stored marks of an entry that has just been unpickled."""
-    parts = changeable_parts(value, codec.actor)
-    return [
-        Mark(name, rank, parts[rank], digest_of(parts[rank], codec)) for name, rank, *_ in marks if rank < len(parts)
-    ]
+    parts = dict(enumerate(changeable_parts(value, codec.actor)))
+    return [new_mark(name, rank, parts[rank], codec) for name, rank, *_ in marks if parts.get(rank) is not None]
 
 
 def _marks_text(marks: list[Mark] | None) -> bytes:

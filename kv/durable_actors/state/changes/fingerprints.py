@@ -28,6 +28,7 @@ each *dialect*, joined by commas, and two values differ only if they have none i
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import itertools
 import marshal
@@ -43,11 +44,12 @@ from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, cast
 
 from raft_actors.kv import Client
-from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, imported, kind_of
+from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS, TypeKind, cached_names, imported, kind_of
 from raft_actors.kv.durable_actors.store import memory_of, options_of, reduce_by_rule
 from raft_actors.kv.durable_actors.store_handles import CollectionHandle, OwnStore, StoreHandle
 
 OBJECTS_MAX: Final = 50_000
+DEEP_OBJECTS_MAX: Final = 2_000_000
 FLAT_LENGTH_MIN: Final = 1000
 """A longer list of scalars is hashed at once, and counts as one object."""
 DIGITS: Final = 32
@@ -62,6 +64,16 @@ def fingerprint(value: Any, own_store: OwnStore | None = None) -> str:
         return ",".join(dict.fromkeys([first, *others]))
     except Exception:  # `_TooLarge`, or whatever a library raises, as for a tensor without data
         return ""
+
+
+def deep_fingerprint(value: Any) -> tuple[str, bool]:
+    """Like `fingerprint`, but accepts cycles and `DEEP_OBJECTS_MAX` parts, and leaves out what a `cached_property` has
+    stored. Also returns whether some part has counted only by its type or name, as a generator or a lambda does."""
+    walk = _Walk(None, _Dialect.PYTHON_3_12, objects_left=DEEP_OBJECTS_MAX, known={})
+    try:
+        return _hash(value, walk), walk.has_opaque_part
+    except Exception:  # as above
+        return "", True
 
 
 def _hash(value: Any, walk: _Walk) -> str:
@@ -111,6 +123,9 @@ class _Walk:
     objects_left: int = OBJECTS_MAX
     has_normal_form: bool = False
     has_own_handle: bool = False
+    has_opaque_part: bool = False
+    known: dict[int, tuple[bytes, Any]] | None = None
+    """Only in a deep walk: by id, the digest of each object that it has entered, and the object, which keeps its id."""
 
 
 class _TooLarge(Exception):
@@ -120,10 +135,19 @@ class _TooLarge(Exception):
 def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
     """Hashes the value's class name and content. `outer`: the ids of the objects that contain this one."""
     walk.objects_left -= 1
-    if walk.objects_left < 0 or id(value) in outer:
+    if walk.objects_left < 0 or (walk.known is None and id(value) in outer):
         raise _TooLarge
-    cls = type(value)
     outer = (*outer, id(value))
+    if walk.known is None or type(value) in SCALARS:
+        return _digest_content(value, walk, outer)
+    if id(value) not in walk.known:
+        walk.known[id(value)] = b"cycle to depth %d" % len(outer), value
+        walk.known[id(value)] = _digest_content(value, walk, outer), value
+    return walk.known[id(value)][0]
+
+
+def _digest_content(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
+    cls = type(value)
     if cls is Decimal or (cls is datetime and value.tzinfo):  # these have several spellings, of which one is normal
         value = _normal_spelling(value, walk)
     elif issubclass(cls, CollectionHandle):  # counts without its class's `allow_pickle`
@@ -138,6 +162,7 @@ def _digest(value: Any, walk: _Walk, outer: tuple[int, ...]) -> bytes:
         content = repr(value).encode()
     elif isinstance(value, type | FunctionType | BuiltinFunctionType):
         content = value.__name__.encode()
+        walk.has_opaque_part |= cls is FunctionType and "<" in value.__qualname__  # a lambda or a closure
         if cls is not BuiltinFunctionType and issubclass(cls, BuiltinFunctionType):
             walk.other_dialects.add(_Dialect.PYTHON_3_11)
             cls = BuiltinFunctionType if walk.dialect is _Dialect.PYTHON_3_11 else cls
@@ -250,9 +275,18 @@ def _parts(value: Any, walk: _Walk) -> list[Any]:
         walk.other_dialects.add(_Dialect.PYTHON_3_13)
         return [cls, value.parts]
     # An `ObjectRef`, an actor's handle and a thread count only by their type too.
-    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # these differ in each process
-        return []
-    try:
-        return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
-    except Exception:  # the value's own methods may raise anything
-        return []
+    if kind_of(value) not in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # these differ in each process
+        with contextlib.suppress(Exception):  # the value's own methods may raise anything
+            parts = [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
+            if walk.known is not None and (cached := cached_names(cls)):
+                parts[2:3] = [_without(cached, state) for state in parts[2:3]]
+            return parts
+    walk.has_opaque_part |= kind_of(value) is not TypeKind.PRIMITIVE  # a lock holds no data
+    return []
+
+
+def _without(names: frozenset[str], state: Any) -> Any:
+    """Leaves attributes out of an object's pickled state, which for a pydantic model has them under "__dict__"."""
+    if type(state) is not dict:
+        return state
+    return {key: _without(names, v) if key == "__dict__" else v for key, v in state.items() if key not in names} or None

@@ -57,6 +57,19 @@ inside the item, by the id of the referring object.
 For the item `{"chunks": chunks}`, while a task holds `chunks` too, that is `{id(chunks): (2, {id(item): 1})}`."""
 
 
+class Pin:
+    """The one reference by which all marks (shared_parts.py) hold a part. It does not count as a holder."""
+
+    by_id: Final = weakref.WeakValueDictionary[int, "Pin"]()
+
+    def __init__(self, part: Any) -> None:
+        self.part = part
+
+    @classmethod
+    def of(cls, part: Any) -> Pin:
+        return cls.by_id.setdefault(id(part), cls(part))
+
+
 class ListItems:
     """Knows which items of one list share a part, so that an item is not mistaken for an outside holder of that part.
 
@@ -86,7 +99,9 @@ class ListItems:
             # `outside_references` is Python's reference count without the reference from `parts`.
             # No variable may hold a part here, or it would be counted. Weak holders count as one reference.
             totals = {
-                part_id: cpython.outside_references(parts, part_id) + int(has_weak_holder(parts[part_id], self._codec))
+                part_id: cpython.outside_references(parts, part_id)
+                + has_weak_holder(parts[part_id], self._codec)
+                - (part_id in Pin.by_id)
                 for part_id in parts
             }
             return {

@@ -1,4 +1,4 @@
-"""Rejects a change of an object that entries of tables share, because each entry's pickle has a copy of its own.
+"""Rejects a change of an object that entries of tables or items of lists share, because each is pickled alone.
 
 For example, the entries "ann" and "bob" hold one list. The dirty check that compares both gives each a *mark*: a random
 name for the list, and its rank among the entry's mutable parts. Marks are stored, so after a restart, when there are
@@ -14,7 +14,7 @@ from typing import Any
 
 from raft_actors.kv.durable_actors.layout import random_name
 from raft_actors.kv.durable_actors.state.changes.aliases import UsedEntry
-from raft_actors.kv.durable_actors.state.changes.entries import Comparison, Mark, TrackedTable, digest_of
+from raft_actors.kv.durable_actors.state.changes.entries import Comparison, Mark, TrackedTable, digest_of, new_mark
 from raft_actors.kv.durable_actors.state.objects.parts import changeable_parts
 from raft_actors.kv.durable_actors.state.objects.pickling import StateCodec
 from raft_actors.kv.errors import TypeMismatch
@@ -23,24 +23,23 @@ from raft_actors.kv.errors import TypeMismatch
 def update_marks(compared: dict[TrackedTable, Comparison], repeated_ids: set[int], codec: StateCodec) -> list[Mark]:
     """Fills each `Comparison.marks`, and returns the marks whose parts have changed. `repeated_ids`: the mutable
     objects that are in several compared entries."""
-    tables = {table: comparison for table, comparison in compared.items() if not table.is_list}
     earlier: dict[int, Mark] = {}
-    for table, comparison in tables.items():
+    for table, comparison in compared.items():
         for key in (*table.removed_keys, *dict(table.compared_values())) if table.marks else ():
             comparison.marks[key] = []
             earlier |= {id(mark.part): mark for mark in table.marks.get(key, ()) if mark.part is not None}
     known = {part_id: mark._replace(digest=digest_of(mark.part, codec)) for part_id, mark in earlier.items()}
     if not (known or repeated_ids):
         return []
-    entries = [(table, key, value) for table in tables for key, value in table.compared_values()]
+    entries = [(table, key, value) for table in compared for key, value in table.compared_values()]
     parts_of_entries = [changeable_parts(value, codec.actor) for _, _, value in entries]
     counts = Counter(map(id, chain.from_iterable(parts_of_entries)))
     whole_ids = {id(value) for _, _, value in entries}  # aliases.py handles these
     for (table, key, _), parts in zip(entries, parts_of_entries, strict=True):
-        marks = tables[table].marks[key] = []
+        marks = compared[table].marks[key] = []
         for rank, part in enumerate(parts):
             if counts[id(part)] > 1 and id(part) in repeated_ids and id(part) not in known:
-                known[id(part)] = Mark(random_name(), rank, part, digest_of(part, codec))
+                known[id(part)] = new_mark(random_name(), rank, part, codec)
             if id(part) in known and id(part) not in whole_ids:
                 marks.append(known[id(part)]._replace(rank=rank))
     return [mark for part_id, mark in earlier.items() if mark.digest != known[part_id].digest]
@@ -60,8 +59,8 @@ def require_unshared(
         for mark in marks:
             holders_by_name[mark.name].append((table, key, mark))
     together = {(alias.table, alias.key) for alias in aliases}
-    for name, _, part, _ in changed:
-        holders = holders_by_name[name]
+    for each in changed:
+        holders, part = holders_by_name[each.name], each.part
         for table, key, mark in holders:
             if (table, key) not in (together if len(holders) > 1 else new) or mark.part is not part:
                 raise TypeMismatch(

@@ -14,7 +14,7 @@ import dataclasses
 import sys
 from collections.abc import Iterable
 from enum import Enum, auto
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 
@@ -198,10 +198,14 @@ def _is_frozen_struct(cls: type) -> bool:
     options = vars(cls).get("__dataclass_params__")  # a subclass that is no dataclass itself can set new attributes
     if options is None or not (options.frozen and options.eq):
         return False
-    for base in cls.__mro__:
-        if any(isinstance(member, cached_property) for member in vars(base).copy().values()):
-            return False
-    return cls.__new__ is object.__new__  # a base class such as list has contents beside the fields
+    return not cached_names(cls) and cls.__new__ is object.__new__  # a base such as list has contents beside the fields
+
+
+@lru_cache(1000)
+def cached_names(cls: type) -> frozenset[str]:
+    """Returns the attributes in which the class's `cached_property` members store their values."""
+    members = [member for base in cls.__mro__ for member in vars(base).copy().items()]
+    return frozenset(name for name, member in members if isinstance(member, cached_property))
 
 
 def is_constant(value: Any) -> bool:

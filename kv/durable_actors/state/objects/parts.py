@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.state.objects.kinds import (
     RESOURCES,
     SCALARS,
     TypeKind,
+    cached_names,
     contents,
     is_constant,
     is_read_only,
@@ -73,10 +74,13 @@ def can_change(part: Any) -> bool:
 
 
 def changeable_parts(value: Any, actor: object) -> list[Any]:
-    """Returns the value's parts that can change, in the order of its pickle, which a loaded copy has too."""
+    """Returns the value's parts that can change, in the order of its pickle, which a loaded copy has too. None
+    replaces a `__dict__` that a `cached_property` may fill, because only its owner can tell that from a change."""
     memo = cpython.memo_of(_search(values := [value], [actor], ()))
     parts = [part for _, part in sorted(memo.values(), key=itemgetter(0)) if part is not values and part is not actor]
-    return [part for part in parts if type(part) not in SCALARS and can_change(part)]
+    parts = [part for part in parts if type(part) not in SCALARS and can_change(part)]
+    caches = {id(getattr(part, "__dict__", None)) for part in parts if cached_names(type(part))}
+    return [None if id(part) in caches else part for part in parts]
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:

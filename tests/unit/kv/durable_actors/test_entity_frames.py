@@ -372,10 +372,65 @@ def test_a_row_that_cannot_be_migrated_raises_and_can_be_read_raw(
     put(chat, "ann", tokens=10, day=date(2027, 1, 1))
     deploy(migrate)
     if migrate is None:
-        chat._route.settings.clear()  # as in a task that was given the handle
+        chat._route.classes.clear()  # as in a task that was given the handle
     with pytest.raises(kv.errors.DurableActorError, match=f"{cause}.*pass migrate=False"):
         chat.to_frame("tokens", allow_pickle="pickle" not in cause)
     assert (list(chat.to_frame("tokens", migrate=False).tokens), list(chat.to_frame().version)) == ([10], [1])
+
+
+class WithPlan(Profile):
+    def __init__(self, user: str) -> None:
+        super().__init__(user)
+        self._choose_plan()
+
+    def _choose_plan(self) -> None:
+        self.plan = "free"
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_an_attribute_that_only_the_new_init_creates_raises(version: int, chat: Entities) -> None:
+    put(chat, "ann", "bob")
+    put(chat, "ann", badge="gold")
+    kv.entities(kv.durable(version=version)(type("Profile", (WithPlan,), {})), "chat", replace=True)
+    assert list(chat.to_frame("badge").badge.isna()) == [False, True]
+    for user in "bob", "ann":
+        with pytest.raises(kv.errors.DurableActorError, match=f"{user}' has not saved plan.*call each entity once"):
+            chat.to_frame("plan")
+        assert pd.isna(chat.to_frame("plan", migrate=False).plan[user])
+        put(chat, user)
+    assert list(chat.to_frame("plan").plan) == ["free"] * 2
+
+
+def test_a_migration_may_set_a_new_attribute_and_a_new_row_shows_it_without_the_class(chat: Entities) -> None:
+    put(chat, "ann")
+    kv.entities(kv.durable(type("Profile", (WithPlan,), {})), "chat", replace=True)
+    put(chat, "bob")
+    chat._route.classes.clear()
+    with pytest.raises(kv.errors.DurableActorError, match="has not saved plan"):
+        chat.to_frame("plan")
+    newer = kv.durable(version=2, migrate=lambda old, _: {"plan": "old"} | old)(type("Profile", (WithPlan,), {}))
+    assert list(kv.entities(newer, "chat", replace=True).to_frame("plan").plan) == ["old", "free"]
+
+
+def test_a_deployment_or_a_deletion_during_the_read_mixes_no_versions(
+    chat: Entities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def in_cents(old: dict[str, Any], _: int) -> dict[str, Any]:
+        return {"tokens": 100 * old["tokens"]}
+
+    put(chat, "ann", "bob", "eve", tokens=1)
+    before_first(monkeypatch, "read_ranges", lambda: (deploy(in_cents), put(chat, "ann")))
+    with pytest.raises(kv.errors.DurableActorError, match="read again"):
+        chat.to_frame("tokens")
+    before_first(monkeypatch, "read_ranges", lambda: chat.delete("bob"))
+    assert chat.to_frame("tokens").tokens.to_dict() == {"ann": 100, "eve": 100}
+
+
+def test_a_class_that_was_passed_but_not_deployed_migrates_no_row(chat: Entities) -> None:
+    put(chat, "ann", tokens=1)
+    deploy(lambda old, _: {"tokens": 100 * old["tokens"]})
+    draft = kv.durable(version=2, migrate=lambda *_: {"tokens": -1})(type("Profile", (Profile,), {}))
+    assert list(kv.entities(draft, "chat").to_frame("tokens").tokens) == [100]
 
 
 def test_copies_of_two_versions_without_a_deployment_are_not_mixed(chat: Entities, kv_store: kv.Client) -> None:

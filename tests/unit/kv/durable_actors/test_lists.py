@@ -334,6 +334,10 @@ SHAPES: dict[str, tuple[Callable[[], Any], Callable[[Any], Any], Callable[[Any],
 """Makes an item; returns what a holder keeps of the item; returns the list in what is kept."""
 
 
+def shared_part_is_rejected() -> Any:
+    return pytest.raises(kv.errors.TypeMismatch, match=r"an item of the list in Chat\.items shares")
+
+
 class TestLiveItems:
     @pytest.mark.parametrize("shape", SHAPES)
     def test_a_change_by_any_holder_is_saved(self, shape: str) -> None:
@@ -398,37 +402,43 @@ class TestLiveItems:
         release().run(lambda self: self.other.fill(7))
         assert saved()[3]["row"].tolist() == [7, 0]
 
-    @pytest.mark.parametrize("way", ["a holder", "one item", "a popped item"])
-    def test_a_change_of_a_shared_part_is_saved_in_each_item(self, way: str) -> None:
+    @pytest.mark.parametrize("way", ["a holder", "one item", "a popped item", "after a restart"])
+    def test_a_change_of_a_shared_part_raises(self, way: str) -> None:
         actor, held = release(), [list[int]()]
         actor.run(lambda self: self.items.extend({"parts": held[0]} for _ in range(3)))
         if way != "a holder":
             held.clear()
-        actor.run(id)
+        (actor := release() if way == "after a restart" else actor).run(id)
         if way == "a popped item":
             actor.run(lambda self: held.append(self.items.pop()["parts"]))
-        actor.run(lambda self: (held[0] if held else self.items[0]["parts"]).append(1))
-        assert saved()[:2] == [{"parts": [1]}] * 2
+        with shared_part_is_rejected():
+            actor.run(lambda self: (held[0] if held else [*self.items][0]["parts"]).append(1))  # noqa: RUF015 - reads all
+        assert saved()[:2] == [{"parts": []}] * 2
+
+    def test_a_copy_of_a_shared_part_may_change(self) -> None:
+        release().run(lambda self: self.items.extend({"parts": parts} for parts in [list[int]()] * 2))
+        release().run(lambda self: self.items.__setitem__(0, copy.deepcopy(self.items[0])))
+        release().run(lambda self: [each["parts"].append(number) for number, each in enumerate(self.items)])
+        assert saved() == [{"parts": [0]}, {"parts": [1]}]
 
     def test_a_holder_of_what_is_inside_a_shared_part(self) -> None:
         actor, held = release(), [list[int]()]
         actor.run(lambda self: self.items.extend([options] for options in [{"parts": held[0]}] * 2))
-        held.pop().append(1)
-        actor.run(id)
-        assert (saved(), watched_count(actor)) == ([[{"parts": [1]}]] * 2, 0)
+        with shared_part_is_rejected():
+            actor.run(lambda _: held.pop().append(1))
 
-    def test_a_change_through_a_third_item_reaches_both_that_share_a_dict(self) -> None:
+    def test_a_change_through_a_third_item_raises(self) -> None:
         (actor := release()).run(lambda self: self.items.extend([options] for options in [{"parts": list[int]()}] * 2))
         actor.run(lambda self: self.items.append(Message(self.items[0][0]["parts"])))
-        actor.run(lambda self: self.items[2].parts.append(1))
-        assert saved()[:2] == [[{"parts": [1]}]] * 2
+        with shared_part_is_rejected():
+            actor.run(lambda self: self.items[2].parts.append(1))
 
     def test_a_part_is_followed_again_when_few_items_are_left(self) -> None:
         actor, held = release(), list[int]()
         actor.run(lambda self: self.items.extend([held] for _ in range(items.SHARERS_MAX + 1)))
         actor.run(lambda self: self.items.__delitem__(slice(2, None)))
-        actor.run(lambda _: held.append(1))
-        assert saved() == [[[1]]] * 2
+        with shared_part_is_rejected():
+            actor.run(lambda _: held.append(1))
 
     def test_an_item_that_is_replaced_by_its_copy_has_changed_a_shared_part(self) -> None:
         def replace(self: Any) -> None:

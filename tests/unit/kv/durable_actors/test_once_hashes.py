@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +14,19 @@ from raft_actors.kv.durable_actors.commit.once_hashes import ONCE_TTL_S, OPEN_S,
 from raft_actors.kv.durable_actors.layout import DATA
 from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.testing import ManualClock
-from tests.support.kv.durable import DurableRig, Exited, Fault, answer_lost, call, die, down, full, passes, request_lost
+from tests.support.kv.durable import (
+    DurableRig,
+    Exited,
+    Fault,
+    after,
+    answer_lost,
+    call,
+    die,
+    down,
+    full,
+    passes,
+    request_lost,
+)
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.quick
@@ -139,6 +152,36 @@ def test_the_hashes_of_an_idle_entity_and_of_its_copy_expire_but_not_the_last_id
     assert kv.entities(till(), "tills", hosts=1).map("pay", ["ann"] * 2, [4, 0]) == [5, 6]
 
 
+@pytest.mark.parametrize("migrate", [None, lambda old, _: old])
+def test_the_hashes_outlast_a_deployment_but_not_a_deletion(migrate: Any, kv_store: kv.Client) -> None:
+    tills = kv.entities(till(), "tills", hosts=1)
+    for payment in range(5):
+        tills["ann"].pay.remote(payment).result(LONG_S)
+    kv.entities(till(version=2, migrate=migrate), "tills", replace=True)
+    with pytest.raises(kv.Interrupted):
+        tills["ann"].pay.remote(0).result(LONG_S)
+    tills.delete("ann")
+    assert (pages(kv_store), tills["ann"].pay.remote(0).result(LONG_S)) == ([], 1)
+
+
+@pytest.mark.parametrize("is_deletion", [False, True], ids=["a deployment", "a deletion"])
+def test_a_commit_of_hashes_that_is_overtaken_loses_and_leaks_none(
+    is_deletion: bool, rig: DurableRig, store: kv.Client
+) -> None:
+    actor = till()()
+    for payment in range(5):
+        actor.pay(payment)
+    rig.writes.append(after(lambda: kv.delete_durable(store, "it") if is_deletion else till(version=2)()))
+    with contextlib.suppress(Exited, kv.errors.DurableActorError):
+        actor.pay(5)
+    actor = till(version=2)()
+    if is_deletion:
+        assert (pages(store), actor.pay(5), actor.count()) == ([], 1, 1)
+    else:
+        assert actor.pay(5) == 6
+        assert_not_repeated(actor, range(3))
+
+
 def test_a_message_that_repeats_an_old_id_is_not_retried_until_the_id_expires(kv_store: kv.Client) -> None:
     ann = kv.entities(till(), "tills", hosts=1)["ann"]
     for payment in range(5):
@@ -160,8 +203,11 @@ def test_memory_drops_each_page_a_day_after_it_was_closed(monkeypatch: pytest.Mo
     now_s = OPEN_S
     hashes.apply(hashes.prepare(new))
     now_s += ONCE_TTL_S
-    assert all(call_id in hashes for call_id in old)
+    hashes.apply({})
     now_s += 1
+    assert all(call_id in hashes for call_id in old), "a lookup drops nothing"
+    for _ in range(2):
+        hashes.apply({})
     assert not any(call_id in hashes for call_id in old)
     assert all(call_id in hashes for call_id in new)
 

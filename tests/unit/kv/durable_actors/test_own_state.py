@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import random
+import threading
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,10 +14,12 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.layout import ActorKeys
+from raft_actors.kv.durable_actors.state.changes import fingerprints
 from raft_actors.kv.durable_actors.store import unreserved
 from raft_actors.kv.errors import DurableActorError
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("kv_store")]
+generator = random.Random()
 
 
 class Lines:
@@ -75,12 +79,36 @@ def into_a_list(self: Any, user: str) -> None:
     self.members.append(user)
 
 
+def through_a_global(self: Any, user: str) -> None:
+    generator.seed(user)
+    self.salt = generator.random()
+
+
+def only_for_ann(self: Any, user: str) -> None:
+    if user == "ann":
+        self.is_admin = True
+
+
+def through_an_attribute(self: Any, user: str) -> None:
+    self.names = []
+    self.names.append(user)
+
+
+def through_locals(self: Any, user: str) -> None:
+    self.settings = {name: value for name, value in [*locals().items()] if name != "self"}
+
+
+def into_a_closure(self: Any, user: str) -> None:
+    self.name = lambda: user
+
+
 @functools.wraps(direct)
 def decorated(*args: Any, **kwargs: Any) -> None:
     direct(*args, **kwargs)
 
 
 INDIRECT = [through_a_variable, through_a_parameter, through_a_helper, through_a_branch, into_a_table, into_a_list]
+INDIRECT += [through_a_global, only_for_ann, through_an_attribute, through_locals, into_a_closure]
 
 
 @pytest.mark.parametrize("init", [direct, derived, with_an_id, decorated, *INDIRECT])
@@ -93,9 +121,89 @@ def test_another_users_object_is_rejected_and_replaces_nothing(init: Callable[..
     assert notes(init)("ann").add("jam") == ["PIN", "tea", "jam"]
 
 
+def cyclic(user: str) -> list[Any]:
+    nodes: list[Any] = [[user] for _ in range(30)]
+    for node in nodes:
+        node += nodes
+    return nodes
+
+
+def consuming(self: Any, users: Any) -> None:
+    self.user = users.pop() if type(users) is list else next(users)
+
+
+HARD_TO_HASH = {
+    "cyclic": (direct, cyclic),
+    "huge": (direct, lambda user: {*range(fingerprints.OBJECTS_MAX), user}),
+    "emptied": (consuming, lambda user: [user]),
+    "generator": (consuming, lambda user: (each for each in [user])),
+}
+
+
+@pytest.mark.parametrize(("init", "argument"), HARD_TO_HASH.values(), ids=HARD_TO_HASH)
+def test_an_argument_that_is_hard_to_hash_tells_users_apart(init: Any, argument: Callable[[str], Any]) -> None:
+    notes(init)(argument("ann")).add("PIN")
+    with pytest.raises(DurableActorError, match="key='Notes'"):
+        notes(init)(argument("bob"))
+    assert notes(init)(argument("ann")).add("tea") == ["PIN", "tea"]
+
+
+def test_what_cannot_be_compared_at_all_needs_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fingerprints, "DEEP_OBJECTS_MAX", 10)
+    notes(direct)(cyclic("ann")).add("PIN")
+    with pytest.raises(DurableActorError, match="key='Notes'"):
+        notes(direct)(cyclic("ann"))
+    assert notes(direct, key="Notes")(cyclic("ann")).lines == ["PIN"]
+
+
+def test_a_transient_argument_is_suspected_of_what_is_read_from_it() -> None:
+    def init(self: Any, database: dict[str, str]) -> None:
+        self.database = database
+        self.user = self.database["user"]
+
+    notes(init, transient=("database",))({"user": "ann", "token": "old"})
+    notes(init, transient=("database",))({"user": "ann", "token": "new"})
+    with pytest.raises(DurableActorError, match="whose user"):
+        notes(init, transient=("database",))({"user": "bob"})
+
+
+def test_a_helper_is_not_suspected_of_an_argument_that_it_cannot_reach() -> None:
+    def init(self: Any, token: str, callback: Any) -> None:
+        direct(self, str(uuid.uuid4()))
+        self.header = f"Bearer {token}"
+        self.callback = callback
+
+    notes(init, transient=("header",))("old", lambda: 1).add("a")
+    assert notes(init, transient=("header",))("new", lambda: 1).add("b") == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_in_call", [False, True])
+def test_an_object_never_loads_the_state_that_another_user_has_made_after_a_deletion(
+    is_in_call: bool, kv_store: kv.Client
+) -> None:
+    def replace_state() -> None:
+        kv.delete_durable(kv_store, "Notes")
+        notes(direct)("bob").add("PIN")
+
+    def run(self: Any) -> None:
+        self.count = 1
+        while pending:
+            (thread := threading.Thread(target=pending.pop())).start()
+            thread.join()
+
+    ann = kv.durable(type("Notes", (Lines,), {"__init__": direct, "run": run}))("ann")
+    pending = [replace_state] if is_in_call else []
+    if not is_in_call:
+        replace_state()
+    for attempt in ann.run, lambda: ann.add("tea"):
+        with pytest.raises(kv.RaftActorsError):
+            attempt()
+    assert kv.read_durable(kv_store, "Notes") == {"user": "bob", "lines": ["PIN"]}
+
+
 def test_both_keys_of_the_advice_work() -> None:
     notes(direct)().add("PIN")
-    with pytest.raises(DurableActorError, match="whose user came from another argument"):
+    with pytest.raises(DurableActorError, match="whose user may have come from another argument"):
         notes(direct, version=2, migrate=lambda old, _: old)(user="bob")
     assert notes(direct)(user="ann").add("tea") == ["PIN", "tea"]
     assert notes(direct, key="Notes")("bob").add("jam") == ["PIN", "tea", "jam"]
@@ -103,28 +211,30 @@ def test_both_keys_of_the_advice_work() -> None:
     assert notes(direct, across_jobs=False)("eve").add("egg") == ["egg"]
 
 
-def test_a_state_without_hashes_of_the_arguments_is_guarded_too_and_loads_in_a_full_store(kv_store: kv.Client) -> None:
-    notes(direct)("ann").add("PIN")
+@pytest.mark.parametrize("init", [direct, derived, through_a_helper])
+def test_a_state_without_hashes_of_the_arguments_is_guarded_too_and_loads_in_a_full_store(
+    init: Any, kv_store: kv.Client
+) -> None:
+    notes(init)("ann").add("PIN")
     manifest = kv_store.get(key := ActorKeys("Notes").manifest)
     del manifest["arguments"]
     unreserved(kv_store).put(key, manifest | {"format": 5})
     kv_store.put("ballast", bytes(10_000))
     kv_store.set_quota(kv_store.quota().state_bytes - 5000)
     with pytest.raises(DurableActorError, match="another argument"):
-        notes(direct)("bob")
-    assert notes(direct)("ann").lines == ["PIN"]
+        notes(init)("bob")
+    assert notes(init)("ann").lines == ["PIN"]
 
 
 def test_values_that_no_changed_argument_has_made_may_differ() -> None:
     def release(limit: int) -> Any:
         def init(self: Any, user: str, token: str, *, is_verbose: bool) -> None:
-            if is_verbose:
-                print("starting")
             self.id = f"{user}/{uuid.uuid4()}"
             self.header = f"Bearer {token}"
 
         def init_with_a_helper(self: Any, user: str, token: str, **_: bool) -> None:
-            self.header, self.id, self.limit = token, uuid.uuid4(), limit
+            self.header = token
+            self.id, self.limit = uuid.uuid4(), limit
             direct(self, user)
 
         return init, init_with_a_helper

@@ -7,6 +7,7 @@ import copy
 import threading
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,6 +15,7 @@ import numpy as np
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.state.changes.class_attributes import ITEMS_MAX
 from raft_actors.kv.errors import TypeMismatch
 from tests.support.kv.durable import DurableRig, Exited, answer_lost, die, full, on_a_loop
 from tests.support.kv.waiters import LONG_S
@@ -42,7 +44,10 @@ def durable(members: dict[str, Any] | None = None, **options: Any) -> Any:
 CONTAINERS = {
     "list": ([], lambda done: done.append(1)),
     "large list": (list(range(5000)), lambda done: done.pop()),
-    "histogram": ([0] * 1000, lambda done: done.__setitem__(3, 1)),
+    "list beyond the bound": ([0] * (ITEMS_MAX + 1), lambda done: done.pop()),
+    "large dict": (dict.fromkeys(range(5000)), lambda done: done.update({3: 1})),
+    "many lists": ([[] for _ in range(500)], lambda done: done[-1].append(1)),
+    "histogram": ([0] * 20_000, lambda done: done.__setitem__(3, 1)),
     "set": ({1}, lambda done: done.add(2)),
     "counter": (Counter(a=1), lambda done: done.update("a")),
     "renamed key": ({"a": None}, lambda done: done.update(b=done.pop("a"))),
@@ -81,6 +86,29 @@ class TestClassAttributes:
             teams.run(lambda self: self.cache.update({len(self.cache): 1}))
             cls.done.append(number)
             assert teams.run(lambda self: (len(self.cache), self.done)) == (number + 1, cls.done)
+
+    def test_a_container_beyond_the_bound_is_named_at_the_start(self, caplog: pytest.LogCaptureFixture) -> None:
+        durable({"words": [0] * (ITEMS_MAX + 1)}, transient=("words",))()
+        assert "is large" not in caplog.text
+        teams = durable({"words": [0] * (ITEMS_MAX + 1), "zones": [0]})()
+        assert caplog.text.count("is large") == caplog.text.count("Teams.words is large") == 1
+        with pytest.raises(TypeMismatch, match="zones"):
+            teams.run(lambda self: self.zones.__setitem__(0, 1))
+
+    @pytest.mark.parametrize("event", ["a deletion", "a deployment"])
+    def test_a_change_is_undone_if_the_state_is_lost_in_mid_call(self, event: str, store: kv.Client) -> None:
+        def interfere() -> None:
+            kv.delete_durable(store, "it") if event == "a deletion" else durable(version=2)()
+
+        def change(self: Any) -> None:
+            self.done.append(1)
+            (thread := threading.Thread(target=interfere)).start()
+            thread.join()
+
+        teams = durable({"done": []})()
+        with pytest.raises(TypeMismatch):
+            teams.run(change)
+        assert type(teams).done == []
 
     def test_an_equal_item_is_no_change(self) -> None:
         durable({"limits": {"a": 1000}})().run(lambda self: self.limits.update(a=int("1000")))
@@ -159,10 +187,10 @@ class TestClassAttributes:
 @pytest.mark.usefixtures("kv_store")
 def test_an_entity_only_warns_of_its_class(caplog: pytest.LogCaptureFixture) -> None:
     def finish(self: Any) -> int:
-        self.done.append(1)
-        return len(self.done)
+        self.done[0] += 1
+        return int(self.done[0])
 
-    teams = kv.entities(durable({"done": [], "finish": finish}), "teams", hosts=1)
+    teams = kv.entities(durable({"done": [0] * 5000, "finish": finish}), "teams", hosts=1)
     assert [teams[name].finish.remote().result(LONG_S) for name in "ab"] == [1, 2]
     assert caplog.text.count("Teams.done has changed") == 1
 
@@ -195,7 +223,42 @@ def later(request: pytest.FixtureRequest, rig: DurableRig) -> Callable[[Any], An
     return lambda teams: durable()() if request.param else teams
 
 
+class Options:
+    def __init__(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+    @cached_property
+    def defaults(self) -> Options:
+        return Options(names=[])
+
+
 class TestSharedParts:
+    @pytest.mark.parametrize("part", [Options(), Options(inner=[Options(size=1)])], ids=["empty", "nested"])
+    def test_filling_a_cached_property_is_no_change(self, part: Options, later: Any) -> None:
+        def read(self: Any) -> None:
+            for options in (tags := self.users["ann"]["tags"]), *getattr(tags, "inner", ()):
+                assert options.defaults.defaults.names == []
+
+        teams = found(part)
+        for step in read, read, lambda self: self.users["bob"].tags.defaults and None:
+            (teams := later(teams)).run(step)
+        with pytest.raises(TypeMismatch, match="shares with another entry"):
+            later(teams).run(lambda self: setattr(self.users["ann"]["tags"], "size", 2))
+
+    @pytest.mark.parametrize("migrate", [None, lambda old, _: old], ids=["without a migration", "with one"])
+    @pytest.mark.usefixtures("rig")
+    def test_a_deployment_keeps_the_marks(self, migrate: Any) -> None:
+        found()
+        for _ in range(2):
+            with pytest.raises(TypeMismatch, match="shares with another entry"):
+                durable(version=2, migrate=migrate)().run(tag)
+
+    def test_a_deletion_takes_the_marks_with_it(self, store: kv.Client) -> None:
+        found()
+        kv.delete_durable(store, "it")
+        durable()().run(lambda self: self.users.update(ann={"own": [], "tags": []}))
+        durable()().run(tag)
+
     @pytest.mark.parametrize("table", ["users", "others"])
     @pytest.mark.parametrize(("part", "change"), PARTS.values(), ids=PARTS)
     def test_each_change_raises_and_is_undone(self, part: Any, change: Any, table: str, later: Any) -> None:
