@@ -8,6 +8,7 @@ of the two has changed, unless the other is known to be the same.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Container
 from typing import Any, Final
 
 from raft_actors.common.signatures import signature_of
@@ -21,36 +22,48 @@ from raft_actors.kv.durable_actors.state.changes.fingerprints import deep_finger
 from raft_actors.kv.durable_actors.table import Table
 
 _SELF: Final = object()
+_FORMAT_WITH_HASHES: Final = 7
 _PLAIN: Final[dict[type, Any]] = {Table: dict, List: list}
 
 
 class InitArguments:
-    """The arguments of an `__init__`, hashed before it runs, because it may consume them."""
+    """The arguments of one run of `__init__`."""
 
-    def __init__(self, init: Any, arguments: Arguments) -> None:
+    def __init__(self, init: Any, arguments: Arguments, transient: frozenset[str]) -> None:
+        """Call this before `__init__`, which may consume an argument. One that only transient attributes get is not
+        hashed here, because it may be as large as a model."""
         self._init = init
-        self._bound = signature_of(init, follow_wrapped=False).bind(_SELF, *arguments[0], **arguments[1])
-        self._passed = set(self._bound.arguments)
-        self._bound.apply_defaults()
-        self._hashes = {name: deep_fingerprint(v) for name, v in self._bound.arguments.items() if v is not _SELF}
+        self._values: dict[str, Any] = {"args": arguments[0], "kwargs": arguments[1]}
+        self._passed = self._values
+        try:
+            bound = signature_of(init, follow_wrapped=False).bind(_SELF, *arguments[0], **arguments[1])
+            self._passed = dict(bound.arguments) if any(arguments) else {}
+            bound.apply_defaults()
+            self._values = {name: value for name, value in bound.arguments.items() if value is not _SELF}
+        except TypeError:  # `__init__` will raise Python's own error
+            self._init = None
+        saved = [names for attribute, names in self._parameters(transient).items() if attribute not in transient]
+        self._hashes = {name: deep_fingerprint(self._values[name]) for name in set[str]().union(*saved)}
+
+    def _parameters(self, hidden: Container[str]) -> dict[str, set[str]]:
+        """Returns those that can reach each attribute, and under "" those that can reach any."""
+        if not inspect.isfunction(self._init):
+            return {"": set(self._values)}
+        return {name: v & self._values.keys() for name, v in cpython.variables_by_attribute(self._init, hidden).items()}
 
     def trace(self, created: CreatedState, unsaved: dict[str, Any]) -> None:
         """Call this after `__init__`. `unsaved`: the transient attributes. An argument that is the value of one is
         configuration, or a secret, so a helper is not suspected of saving it."""
         self._created = created
         self._unsaved = {*unsaved, *created.resource_attributes.names}
-        values = self._bound.arguments
-        hidden = {name: id(value) for name, value in unsaved.items() if id(value) in map(id, values.values())}
-        is_python = inspect.isfunction(self._init)
-        found = cpython.variables_by_attribute(self._init, hidden) if is_python else {"": set(values)}
-        secrets = {name for name, value in values.items() if id(value) in hidden.values()}
-        self._loose = (found.pop("") & self._hashes.keys()) - secrets
-        """The parameters that can reach any attribute."""
+        hidden = {name: id(value) for name, value in unsaved.items() if id(value) in map(id, self._values.values())}
+        found = self._parameters(hidden)
+        self._loose = {name for name in found.pop("") if id(self._values[name]) not in hidden.values()}
         by_setter = set[str]().union(*map(found.__getitem__, found.keys() - created.attributes.keys() - self._unsaved))
-        self._sources = {
-            name: self._loose | (found.get(name, by_setter) & self._hashes.keys()) for name in created.attributes
-        }
-        self.fingerprints = {name: self._hashes[name][0] for name in self._loose.union(*self._sources.values())}
+        self._sources = {name: self._loose | found.get(name, by_setter) for name in created.attributes}
+        needed = self._loose.union(*self._sources.values())
+        self._hashes = {name: self._hashes.get(name) or deep_fingerprint(self._values[name]) for name in needed}
+        self.fingerprints = {name: digits for name, (digits, _) in self._hashes.items()}
         """By parameter. Also, as ".jobs", each first value that `initial` leaves out, such as a table's contents."""
         for name, value in created.attributes.items():
             if self._sources[name] and (type(value) in _PLAIN or not created.fingerprints[name]):
@@ -73,8 +86,8 @@ class InitArguments:
         stored = manifest.arguments
         changed = {name for name, (new, _) in self._hashes.items() if differ(new, stored.get(name))}
         same = {name for name, (_, is_opaque) in self._hashes.items() if stored.get(name) and not is_opaque} - changed
-        if stored:  # a new parameter that the caller leaves out is new code, and no other argument
-            same |= self._hashes.keys() - stored.keys() - self._passed
+        if manifest.format >= _FORMAT_WITH_HASHES:  # a new parameter that the caller leaves out is merely new code
+            same |= self._hashes.keys() - stored.keys() - self._passed.keys()
         differences = self._created.differences(manifest)
         for name in sorted(manifest.initial.keys() - self._unsaved):
             if (sources := self._sources.get(name)) is None:  # only the earlier `__init__` has created it

@@ -194,7 +194,7 @@ class ObjectBuilder:
             is_named_after_class = self._settings.key is None and not self._process.has_own_process
             if is_first_build and is_named_after_class and live.current.key == self._class_name:
                 made = self._construction
-                self._arguments = InitArguments(made.init, (made.args, made.kwargs))
+                self._arguments = InitArguments(made.init, (made.args, made.kwargs), self._settings.transient)
             await self._construct(live)
             new_threads = [thread for thread in outside_pools(threading.enumerate()) if thread not in old_threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())

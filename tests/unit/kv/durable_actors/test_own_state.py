@@ -167,6 +167,22 @@ def test_a_transient_argument_is_suspected_of_what_is_read_from_it() -> None:
         notes(init, transient=("database",))({"user": "bob"})
 
 
+def test_a_transient_argument_is_not_hashed_and_a_missing_one_gets_the_usual_error() -> None:
+    class Model:
+        def __reduce_ex__(self, _: Any) -> Any:
+            hashed.append(self)
+
+    def init(self: Any, model: Model) -> None:
+        self.model = model
+        direct(self)
+
+    hashed: list[Model] = []
+    notes(init, transient=("model",))(Model())
+    assert hashed == []
+    with pytest.raises(TypeError, match="missing 1 required positional argument"):
+        notes(init)()
+
+
 def test_a_helper_is_not_suspected_of_an_argument_that_it_cannot_reach() -> None:
     def init(self: Any, token: str, callback: Any) -> None:
         direct(self, str(uuid.uuid4()))
