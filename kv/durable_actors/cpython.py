@@ -194,9 +194,9 @@ def variables_by_attribute(init: Any, hidden: Container[str] = ()) -> dict[str, 
         if "FAST" not in each.opname and "DEREF" not in each.opname:
             continue
         names = list(each.argval) if type(each.argval) is tuple else [each.argval]
-        attribute = following.argval if names[-1] == self_name and "_ATTR" in following.opname else None
+        attribute = following.argval if names[-1] == self_name and "_ATTR" in following.opname else ""
         is_assignment = attribute and following.opname == "STORE_ATTR"
-        if is_assignment or (attribute in found and following.opname == "LOAD_ATTR"):
+        if is_assignment or (attribute and attribute in found and following.opname == "LOAD_ATTR"):
             names[-1:] = () if is_assignment else found[attribute]
         elif self_name in names:
             found[""].update(*(variables for name, variables in found.items() if name not in hidden))

@@ -191,7 +191,7 @@ def imported(*names: str) -> tuple[type, ...]:
     return tuple(classes)
 
 
-def _is_frozen_struct(cls: type) -> bool:
+def _is_frozen_struct(cls: Any) -> bool:
     """Whether the class is a named tuple or a frozen dataclass whose objects can hold nothing but their fields."""
     if issubclass(cls, tuple):
         return hasattr(cls, "_fields") and not cls.__dictoffset__  # 0: its objects have no `__dict__`
