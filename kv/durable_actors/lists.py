@@ -20,13 +20,15 @@ import itertools
 import operator
 import reprlib
 import struct
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
 from copy import deepcopy
 from typing import Any, Final, Self, SupportsIndex, final, overload
 
-from raft_actors.common.checks import checked
+from raft_actors.common.checks import checked, rejection
+from raft_actors.errors import WrongArgumentType
 from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.errors import InvalidArgument
 
@@ -69,7 +71,7 @@ class ItemOrder:
         return len(self._numbers) - self._gap
 
     def __getitem__(self, index: SupportsIndex) -> int:
-        position = operator.index(index)
+        position = index if type(index) is int else _position(index)
         if not -len(self) <= position < len(self):
             raise IndexError("list index out of range")
         return self._numbers[position if position < 0 else self._gap + position]
@@ -154,6 +156,7 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
 
     __slots__ = ("_maxlen", "_order", "_table")
 
+    @checked()
     def __init__(self, iterable: Iterable[T] = (), maxlen: int | None = None) -> None:
         """Creates a list.
 
@@ -268,7 +271,7 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
             index: The position that the item gets.
             value: The item.
         """
-        self[index:index] = [value]
+        self[(position := _position(index)) : position] = [value]
 
     def append(self, value: T) -> None:
         """Adds an item at the end. A full list drops its first item.
@@ -276,8 +279,9 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         Args:
             value: The item.
         """
-        self.extend([value])
+        self._add_at_end([value])
 
+    @checked()
     def extend(self, values: Iterable[T]) -> None:
         """Adds items at the end. A full list drops as many at the front.
 
@@ -318,7 +322,7 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
             index: The item's position. Defaults to the last.
         """
         with self._order.lock:
-            return super().pop(index)
+            return super().pop(_position(index))
 
     def popleft(self) -> T:
         """Removes and returns the first item. Raises `IndexError` if there is none."""
@@ -332,6 +336,16 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
         """
         with self._order.lock:
             super().remove(value)
+
+    def index(self, value: Any, start: int = 0, stop: int = sys.maxsize) -> int:
+        """Returns the position of the first item that equals the value. Raises `ValueError` if there is none.
+
+        Args:
+            value: What the item has to equal.
+            start: The first position to search.
+            stop: The search ends before this position.
+        """
+        return super().index(value, _position(start, "start"), _position(stop, "stop"))
 
     def clear(self) -> None:
         """Removes all items, without unpickling them."""
@@ -396,6 +410,13 @@ class List[T](MutableSequence[T]):  # noqa: PLW1641 - a list has no hash
     def __reduce__(self) -> tuple[Any, ...]:
         # For ordinary pickles, as of a call's result. A saved attribute uses `load_list` instead (stored_names.py).
         return list, (), None, iter(self[:])
+
+
+def _position(index: SupportsIndex, name: str = "index") -> int:
+    try:
+        return operator.index(index)
+    except TypeError:
+        raise WrongArgumentType(rejection(name, index, "an int, to be a position in a kv.List")) from None
 
 
 def inner_table(value: Any) -> Any:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, field
 from typing import Any, Self, final
 
+from raft_actors.common.checks import checked
 from raft_actors.kv.durable_actors.state.objects.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
 
@@ -65,6 +66,7 @@ class Table[K, V](MutableMapping[K, V]):
 
     __slots__ = ("_entries", "_order", "_uses")
 
+    @checked()
     def __init__(self, entries: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         """Creates a table.
 

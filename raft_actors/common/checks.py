@@ -277,11 +277,16 @@ def typed[T](target: T) -> T:
         return target
 
     def call(*args: Any, **options: Any) -> Any:
-        for _, message in _wrong_types(function, args, options):
-            raise WrongArgumentType(message)
+        require_types(function, *args, **options)
         return function(*args, **options)
 
     return cast("T", functools.wraps(function := cast("Any", target))(call))
+
+
+def require_types(function: Any, /, *args: Any, **options: Any) -> None:
+    """Does the check of `typed`. A hot path calls this itself, and only if an argument lacks its usual class."""
+    for _, message in _wrong_types(function, args, options):
+        raise WrongArgumentType(message)
 
 
 def _name_wrong_type(error: Exception, function: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, fields
 from random import Random
 from typing import Final, TypeAlias, Unpack
 
-from raft_actors.common.checks import SHARE, checked
+from raft_actors.common.checks import SHARE, checked, require_types, typed
 from raft_actors.faults.model.networks import NETWORK, RoundTripsMs, network_rules
 from raft_actors.faults.model.rules import (
     SYNC_MS,
@@ -330,6 +330,9 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
     """Counts of links beyond LINKS_MAX."""
     _by_rule: dict[str, _Tally] = field(default_factory=dict)
 
+    def __post_init__(self) -> None:
+        self.set_rules(self.rules)
+
     def outcome(self, message: Message, rng: Random, size_bytes: int = 0) -> FaultEffect:
         """Decides a message's outcome, and counts the message and its size. The same rules, messages and random numbers
         give the same outcomes.
@@ -339,6 +342,8 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
             rng: The source of random numbers.
             size_bytes: The message's size, for `counts`.
         """
+        if type(message) is not Message or type(rng) is not Random or type(size_bytes) is not int:
+            require_types(Plan.outcome, self, message, rng, size_bytes)
         link = self._links.get(message)
         if link is None:
             link = self._new_link(message)
@@ -357,6 +362,8 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
         Args:
             message: One leg of a call.
         """
+        if type(message) is not Message:
+            require_types(Plan.holds, self, message)
         return any(isinstance(rule, Cut) and rule.held and rule.matches(message) for rule in self.rules)
 
     def sync_ms(self, member: Node) -> int:
@@ -377,6 +384,8 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
             self._counts_of(rule).count(rule.sync_ms > 0)
 
     def _slow_disks(self, member: Node) -> list[SlowDisk]:
+        if type(member) is not int:
+            require_types(Plan.sync_ms, self, member)
         return [rule for rule in self.rules if isinstance(rule, SlowDisk) and rule.node == member]
 
     # -- rules in and out ---------------------------------------------------------------------------------------------
@@ -404,6 +413,7 @@ class Plan(RuleBuilder[tuple[Rule, ...]]):
         """Removes all rules, so that no message is held any more. Keeps the counts."""
         self.set_rules(())
 
+    @typed
     def remove(self, *rules: Rule) -> None:
         """Removes these rules, ignoring any that are no longer in force.
 

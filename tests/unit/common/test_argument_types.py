@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import pickle
 from collections.abc import Callable, Iterator
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from raft_actors import analysis, faults, kv
 from raft_actors.common.checks import checked, typed
 from raft_actors.errors import RaftActorsError, WrongArgumentType
 from raft_actors.kv.testing import memory_store, ray_store
+from tests.support.public_calls import public_calls
 from tests.support.simulation.planted_bugs import Sim
 
 
@@ -67,6 +69,33 @@ def test_no_fault_takes_one(sim: Sim) -> None:
                 method(*(object() for _ in required))
             count += 1
     assert count > 20
+
+
+@pytest.mark.parametrize("make", [lambda: kv.List([1]), lambda: kv.Table({"a": 1}), faults.Plan])
+def test_every_method_of_a_list_a_table_and_a_plan_names_it(make: Callable[[], Any]) -> None:
+    thing, count = make(), 0
+    message = faults.Message(0, 1, "vote", faults.Part.REQUEST)
+    valid: dict[str, Any] = {"message": message, "rng": Random(0), "ms": (1, 2), "word": "cut", "index": 0}
+    for call in (each for each in public_calls() if each.owner is type(thing)):
+        parameters = list(inspect.signature(call.function).parameters.values())[1:]
+        parameters = [each for each in parameters if each.kind not in (each.KEYWORD_ONLY, each.VAR_KEYWORD)]
+        usual = [valid.get(each.name, 1) if each.default is each.empty else each.default for each in parameters]
+        for at, parameter in enumerate(parameters):
+            if parameter.annotation not in ("T", "Any") and not parameter.name.startswith("_"):
+                with pytest.raises(RaftActorsError, match=rf"\b{parameter.name}\b"):
+                    call.function(make(), *usual[:at], object(), *usual[at + 1 :])
+                count += 1
+    assert count
+
+
+@pytest.mark.parametrize("index", [None, "0", 0.0])
+def test_a_list_keeps_its_items_after_a_wrong_index(index: Any) -> None:
+    items = kv.List([1, 2])
+    uses: list[Any] = [items.__getitem__, items.__delitem__, items.pop]
+    for use in (*uses, lambda at: items.insert(at, 3), lambda at: items.__setitem__(at, 3)):
+        with pytest.raises(WrongArgumentType, match=r"index=\S+ must be an int"):
+            use(index)
+    assert items == [1, 2]
 
 
 def test_what_stands_for_the_right_type_passes() -> None:

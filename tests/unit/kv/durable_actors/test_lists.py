@@ -81,7 +81,7 @@ def outcome(function: Callable[[Any], Any], sequence: Any) -> Any:
     try:
         return function(sequence)
     except (IndexError, ValueError, TypeError) as failure:
-        return type(failure)
+        return TypeError if isinstance(failure, TypeError) else type(failure)  # ours is a subclass
 
 
 def random_change(rng: random.Random, *, of_a_deque: bool) -> Callable[[Any], Any]:
